@@ -15,9 +15,8 @@ use std::sync::Arc;
 
 use raptor_api::{AgentError, AgentStatus, WriteRequest};
 use raptor_model::{
-    AppRecords, ClusterId, Genesis, Member, Name, NodeId, Purpose, SchedulingStamp,
+    AppRecords, ClusterId, ClusterRecords, Genesis, Member, Name, NodeId, Purpose, SchedulingStamp,
 };
-use serde_json::Value;
 
 use crate::cluster::document::DocumentView;
 use crate::cluster::facts::Fact;
@@ -86,9 +85,9 @@ impl Cluster {
         self.event_loop.ask(Command::StagedApps).await
     }
 
-    /// Returns the whole document as JSON. This is expensive: prefer [`Self::document`].
-    pub(crate) async fn export_document(&self) -> Result<Value, AgentError> {
-        self.event_loop.ask(Command::Document).await
+    /// Returns a copy of the whole document. This is expensive: prefer [`Self::document`].
+    pub(crate) async fn export_document(&self) -> Result<ClusterRecords, AgentError> {
+        Ok(self.event_loop.ask(Command::Document).await?.into())
     }
 
     /// Returns which members are reachable now, and for how long. This is not part of the view,

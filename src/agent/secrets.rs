@@ -14,13 +14,13 @@ use raptor_api::request::StoredSecrets;
 use raptor_machines::cluster_key::{ClusterKeyError, full_members};
 use raptor_machines::{program, recovery_key};
 use raptor_model::{
-    FieldChange, NodeId, SecretExposure, SecretOwner, SecretRecord, Selector, Timestamp,
+    ClusterRecords, FieldChange, NodeId, SecretExposure, SecretOwner, SecretRecord, Selector,
+    Timestamp,
 };
 use raptor_planner::fields;
 use raptor_planner::machines::Rewrap;
 use raptor_store::secrets::{AppKey, BACKUP_MAC_KEY_SECRET, Vault, seal};
 use raptor_sys::clock;
-use serde_json::Value;
 
 /// How long to wait for the keys of secrets to reach a member that has just joined.
 const KEY_ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -59,7 +59,7 @@ pub(crate) async fn stored_secrets_of_app(
 /// Returns the document changes that store `text` as the new value of `name`, a secret that the
 /// members manage. `public` is stored unencrypted beside the value.
 pub(crate) fn store_managed_secret_changes(
-    document: &Value,
+    document: &ClusterRecords,
     name: &str,
     note: &str,
     text: &str,
@@ -210,7 +210,7 @@ mod tests {
     use raptor_store::document::Document;
     use raptor_store::document::testing::{admission, genesis, set, sync, write};
     use raptor_store::secrets::Decryptor;
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 

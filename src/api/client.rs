@@ -11,13 +11,11 @@ use http_body_util::BodyExt as _;
 use hyper::StatusCode;
 use hyper_util::rt::TokioIo;
 use raptor_model::sections::{APPS_SECTION, MACHINES_SECTION, VOLUME_HISTORIES_SECTION};
-use raptor_model::{MachineRecords, Member, NodeId};
-use raptor_planner::fields;
+use raptor_model::{ClusterRecords, MachineRecords, Member, NodeId};
 use raptor_planner::fields::Field;
 use raptor_planner::services::status::AppStatus;
 use raptor_sys::wait::announce_if_slow;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use crate::request::{Evict, GetDocument, GetStatus, ListApps, ListMembers, WatchApps};
@@ -239,12 +237,12 @@ impl ApiClient {
         self.call(&ListMembers).await
     }
 
-    /// Returns the whole document as JSON. Prefer [`Self::sections`], whose response is smaller.
+    /// Returns the whole document. Prefer [`Self::sections`], whose response is smaller.
     ///
     /// # Errors
     ///
     /// Fails if the agent is unreachable or rejects the request.
-    pub async fn document(&self) -> Result<Value, ClientError> {
+    pub async fn document(&self) -> Result<ClusterRecords, ClientError> {
         self.call(&GetDocument::default()).await
     }
 
@@ -254,16 +252,16 @@ impl ApiClient {
     /// # Errors
     ///
     /// Fails if the agent is unreachable or rejects the request.
-    pub async fn sections(&self, sections: &[&str]) -> Result<Value, ClientError> {
+    pub async fn sections(&self, sections: &[&str]) -> Result<ClusterRecords, ClientError> {
         self.call(&GetDocument { sections: Some(sections.join(",")) }).await
     }
 
-    /// Returns the sections of the document that [`raptor_planner::services::deploy::all_app_records`] reads.
+    /// Returns the sections of the document that [`ClusterRecords::all_apps`] reads.
     ///
     /// # Errors
     ///
     /// Fails if the agent is unreachable or rejects the request.
-    pub async fn app_sections(&self) -> Result<Value, ClientError> {
+    pub async fn app_sections(&self) -> Result<ClusterRecords, ClientError> {
         self.sections(&[APPS_SECTION, VOLUME_HISTORIES_SECTION]).await
     }
 
@@ -287,7 +285,7 @@ impl ApiClient {
     ///
     /// Fails if the agent is unreachable or rejects the request.
     pub async fn machines(&self) -> Result<MachineRecords, ClientError> {
-        Ok(fields::machines().entries(&self.sections(&[MACHINES_SECTION]).await?))
+        Ok(self.sections(&[MACHINES_SECTION]).await?.machines())
     }
 
     /// Returns the status of every app.

@@ -13,7 +13,9 @@ use bytes::Bytes;
 use hyper::Method;
 use raptor_model::lease::LeaseState;
 use raptor_model::snapshot::RepositoryReport;
-use raptor_model::{Event, EventKind, Member, Name, NewEvent, NodeId, SchedulingStamp, Timestamp};
+use raptor_model::{
+    ClusterRecords, Event, EventKind, Member, Name, NewEvent, NodeId, SchedulingStamp, Timestamp,
+};
 use raptor_planner::host_groups::HostGroups;
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::services::Step;
@@ -161,7 +163,7 @@ routes! {
     GET    "/v1/events"                       ListEvents => Vec<Event>, QUICK;
     POST   "/v1/events"                       NewEvent => Event, SLOW;
 
-    GET    "/v1/document"                     GetDocument => Value, QUICK;
+    GET    "/v1/document"                     GetDocument => ClusterRecords, QUICK;
     POST   "/v1/document"                     WriteRequest => (), SLOW;
     GET    "/v1/document/log"                 GetDocumentLog => Vec<DocumentLogLine>, QUICK;
     GET    "/v1/document/log/{id}"            GetDocumentEntry => HistoryEntry, QUICK;

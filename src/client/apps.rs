@@ -36,9 +36,8 @@ pub(crate) mod waiting;
 
 use std::str::FromStr;
 
-use raptor_model::RELEASE_VERSION;
+use raptor_model::{ClusterRecords, RELEASE_VERSION};
 use raptor_planner::services::status::{AppStatus, ServiceReport};
-use serde_json::Value;
 
 use crate::connect::agent::Connection;
 use crate::error::CommandError;
@@ -47,12 +46,10 @@ use crate::error::CommandError;
 /// version would mistake the secrets and volumes of the revisions that it cannot read for unused
 /// ones.
 pub(crate) fn reject_newer_app_records(
-    document: &Value,
+    document: &ClusterRecords,
     is_selected: impl Fn(&str) -> bool,
 ) -> Result<(), CommandError> {
-    let mut apps = raptor_planner::services::deploy::deployed_app_records(document)
-        .into_iter()
-        .filter(|(name, _)| is_selected(name));
+    let mut apps = document.deployed_apps().into_iter().filter(|(name, _)| is_selected(name));
     match apps.find(|(_, app)| {
         app.unreadable.is_some() || app.all_specs().count() < app.intent.revisions.len()
     }) {

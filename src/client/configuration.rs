@@ -17,6 +17,7 @@ use raptor_machines::config::{
     Config, ConfigError, Home, LayerName, LoadedConfig, Problem, schema,
 };
 use raptor_machines::executor::driver_settings;
+use raptor_model::ClusterRecords;
 use raptor_model::sections::CONFIG_SECTION;
 use serde_json::{Map, Value, json};
 
@@ -42,16 +43,16 @@ const POOL_HOSTS: &str = "/compute_types/pool/hosts";
 /// Fails if a local configuration file is unreadable or invalid.
 pub fn load_trusted(
     session: &Session,
-    document: Option<&Value>,
+    document: Option<&ClusterRecords>,
 ) -> Result<LoadedConfig, CommandError> {
     let needs_trust =
         document.filter(|document| !trust::is_followed_by_local_agent(session, document));
-    let Some(layer) = needs_trust.and_then(|document| document.get(DOCUMENT_KEY)) else {
+    let Some(layer) = needs_trust.and_then(|document| document.config_layer()) else {
         return load_with_untrusted(session, document);
     };
 
     let layer = without_settings(layer, &trust::untrusted_settings(session, layer)?);
-    load_with_untrusted(session, Some(&json!({ DOCUMENT_KEY: layer })))
+    load_with_untrusted(session, Some(&json!({ DOCUMENT_KEY: layer }).into()))
 }
 
 /// Returns the configuration with all settings of `document`, including untrusted ones.
@@ -63,16 +64,16 @@ pub fn load_trusted(
 /// Fails if a local configuration file is unreadable or invalid.
 pub fn load_with_untrusted(
     session: &Session,
-    document: Option<&Value>,
+    document: Option<&ClusterRecords>,
 ) -> Result<LoadedConfig, CommandError> {
     let home = Home::new(&session.home);
-    let layer = document.and_then(|document| document.get(DOCUMENT_KEY));
+    let layer = document.and_then(|document| document.config_layer());
     let mut loaded = load::load(&home, session.config_file.as_deref(), layer)
         .map_err(|error| to_command_error(&error))?;
 
     // The members read these two sections only from the document.
     if let Some(document) = document {
-        let followed = config_from_sections(&document[DOCUMENT_KEY], &["rules", "fleet"]);
+        let followed = config_from_sections(document.config(), &["rules", "fleet"]);
         loaded.config.rules = followed.rules;
         loaded.config.fleet = followed.fleet;
     }
@@ -87,14 +88,14 @@ pub fn load_with_untrusted(
 /// Fails if a local configuration file is unreadable or invalid.
 pub fn load_merged_json(
     session: &Session,
-    document: Option<&Value>,
+    document: Option<&ClusterRecords>,
 ) -> Result<Value, CommandError> {
     to_json(&load_with_untrusted(session, document)?)
 }
 
 /// Like [`load_merged_json`], but ignores the user's configuration file on this host.
-fn load_without_file(session: &Session, document: &Value) -> Result<Value, CommandError> {
-    let loaded = load::load_without_file(&Home::new(&session.home), document.get(DOCUMENT_KEY));
+fn load_without_file(session: &Session, document: &ClusterRecords) -> Result<Value, CommandError> {
+    let loaded = load::load_without_file(&Home::new(&session.home), document.config_layer());
     to_json(&loaded.map_err(|error| to_command_error(&error))?)
 }
 
@@ -115,7 +116,7 @@ fn to_json(loaded: &LoadedConfig) -> Result<Value, CommandError> {
 pub fn read_layer(
     session: &Session,
     name: LayerName,
-    document: Option<&Value>,
+    document: Option<&ClusterRecords>,
 ) -> Result<Value, CommandError> {
     let value = load_with_untrusted(session, document)?.layers.raw_of_kind(name);
     Ok(if value.is_null() { Value::Object(Map::new()) } else { value })
@@ -134,12 +135,12 @@ pub(crate) fn read_user_file(session: &Session) -> Result<String, CommandError> 
 /// Only new problems are errors, so that a broken document can be repaired step by step.
 pub(crate) fn check_document_change(
     session: &Session,
-    before: &Value,
+    before: &ClusterRecords,
     known: &[Problem],
-    after: &Value,
+    after: &ClusterRecords,
 ) -> Result<(), CommandError> {
     let nothing = Value::Null;
-    let layer = |document: &Value| document.get(DOCUMENT_KEY).unwrap_or(&nothing).clone();
+    let layer = |document: &ClusterRecords| document.config_layer().unwrap_or(&nothing).clone();
     let old = layer(before);
     let new = layer(after);
 
@@ -197,7 +198,7 @@ pub(crate) fn check_document_change(
 /// Fails if a local configuration file is unreadable or invalid.
 pub(crate) fn validation_problems(
     session: &Session,
-    document: &Value,
+    document: &ClusterRecords,
 ) -> Result<Vec<Problem>, CommandError> {
     Ok(load_with_untrusted(session, Some(document))?.warnings)
 }
@@ -206,15 +207,15 @@ pub(crate) fn validation_problems(
 /// it, together with the problems that were found.
 pub(crate) fn layer_without_invalid_values(
     session: &Session,
-    document: &Value,
+    document: &ClusterRecords,
 ) -> Result<(Value, Vec<Problem>), CommandError> {
     /// Maximum number of rounds: removing one problem may reveal another.
     const MAX_ROUNDS: usize = 100;
 
-    let mut layer = document.get(DOCUMENT_KEY).cloned().unwrap_or_default();
+    let mut layer = document.config_layer().cloned().unwrap_or_default();
     let mut found_problems = Vec::new();
     for _ in 0..MAX_ROUNDS {
-        let found = validation_problems(session, &json!({ DOCUMENT_KEY: layer }))?;
+        let found = validation_problems(session, &json!({ DOCUMENT_KEY: layer }).into())?;
         let before = layer.clone();
         for change in found.iter().filter_map(|problem| problem.fix.as_ref()) {
             // An earlier change may have removed the value already.

@@ -2,7 +2,6 @@
 
 use raptor_machines::config::error::most_similar_name;
 use raptor_model::Selector;
-use raptor_planner::services::deploy::deployed_app_records;
 
 use crate::apps::current::is_deployed;
 use crate::connect::agent::Connection;
@@ -85,7 +84,7 @@ pub async fn split_targets_and_command(
 ) -> Result<(Selector, Vec<String>), CommandError> {
     let client = &connection.client;
     let members = client.members().await?;
-    let apps = deployed_app_records(&client.app_sections().await?);
+    let apps = client.app_sections().await?.deployed_apps();
     let mut names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
     // A member's id counts as a name.
     if let Some(first) = words.first()

@@ -13,14 +13,15 @@ use raptor_model::sections::{
     APPS_SECTION, CONFIG_SECTION, RECOVERY_KEYS_SECTION, SECRETS_SECTION,
 };
 use raptor_model::{
-    EventKind, FieldChange, Name, Reason, SecretOwner, SecretRecord, SubjectKind, Timestamp,
+    ClusterRecords, EventKind, FieldChange, Name, Reason, SecretOwner, SecretRecord, SubjectKind,
+    Timestamp,
 };
 use raptor_planner::fields;
 use raptor_planner::fields::settings;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::http::parse_url;
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use zeroize::Zeroizing;
 
 use crate::change::PlannedChange;
@@ -37,7 +38,7 @@ const MAX_MUTE: Duration = Duration::from_hours(30 * 24);
 /// The cluster's notification targets, and a connection with which to change them.
 pub struct Targets {
     connection: Connection,
-    document: Value,
+    document: ClusterRecords,
     config: NotifyConfig,
 }
 
@@ -89,7 +90,7 @@ impl Targets {
             .client
             .sections(&[APPS_SECTION, CONFIG_SECTION, RECOVERY_KEYS_SECTION, SECRETS_SECTION])
             .await?;
-        let config = config_from_sections(&document[CONFIG_SECTION], &["notify"]).notify;
+        let config = config_from_sections(document.config(), &["notify"]).notify;
         Ok(Self { connection, document, config })
     }
 

@@ -13,15 +13,13 @@ use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::{Home, identity_file};
 use raptor_machines::executor::backup_signing_key_change;
 use raptor_machines::recovery_key;
-use raptor_model::sections::CONFIG_SECTION;
 use raptor_model::{
-    AppRecord, ClusterId, EventKind, FieldChange, FieldPath, Member, Name, NodeId, Problem, Reason,
-    SecretOwner, SecretRecord, SecretRecords, Selector, Subject, SubjectKind,
+    AppRecord, ClusterId, ClusterRecords, EventKind, FieldChange, FieldPath, Member, Name, NodeId,
+    Problem, Reason, SecretOwner, SecretRecord, Selector, Subject, SubjectKind,
 };
 use raptor_planner::fields;
 use raptor_planner::fields::RecoveryKeyRecord;
 use raptor_planner::machines::RecipientCandidate;
-use raptor_planner::services::deploy;
 use raptor_store::secrets::{AgeRecipient, BACKUP_MAC_KEY_SECRET, Decryptor, Vault, seal};
 use raptor_sys::clock::{self, wall_clock};
 use serde_json::Value;
@@ -37,7 +35,7 @@ use crate::session::Session;
 pub(crate) async fn encrypted_change(
     session: &Session,
     connection: &Connection,
-    document: &Value,
+    document: &ClusterRecords,
     name: &Name,
     record: SecretRecord,
     text: impl FnOnce() -> Result<zeroize::Zeroizing<String>, CommandError>,
@@ -58,7 +56,7 @@ pub(crate) fn store_record_change(name: &Name, record: &SecretRecord) -> FieldCh
 pub(crate) async fn with_encrypted_value<Content: AsRef<[u8]>>(
     session: &Session,
     connection: &Connection,
-    document: &Value,
+    document: &ClusterRecords,
     name: &Name,
     mut record: SecretRecord,
     content: impl FnOnce() -> Result<Content, CommandError>,
@@ -109,7 +107,9 @@ fn member_recipients(members: &[Member], name: &Name, select: &Selector) -> Vec<
 /// # Errors
 ///
 /// Fails if one of these keys is malformed.
-pub(crate) fn public_recovery_keys(document: &Value) -> Result<Vec<AgeRecipient>, CommandError> {
+pub(crate) fn public_recovery_keys(
+    document: &ClusterRecords,
+) -> Result<Vec<AgeRecipient>, CommandError> {
     recovery_key::recipients(document).map_err(|error| {
         CommandError::from_error_chain(ErrorKind::User, &error)
             .with_hint("run `raptor secret recovery --new` to create a new key")
@@ -145,19 +145,18 @@ pub fn foreign_key_warning(key: &str) -> Problem {
 const SECRET_KEY_SUFFIXES: [&str; 2] = ["secret", "sealed_with"];
 
 /// Returns descriptions of the apps, and the paths of the settings, that need the secret `name`.
-pub(crate) fn users_of(document: &Value, name: &Name) -> Vec<String> {
-    let apps = deploy::deployed_app_records(document)
-        .into_iter()
-        .filter(|(_, record)| app_needs_secret(record, name));
+pub(crate) fn users_of(document: &ClusterRecords, name: &Name) -> Vec<String> {
+    let apps =
+        document.deployed_apps().into_iter().filter(|(_, record)| app_needs_secret(record, name));
     let mut users: Vec<String> = apps.map(|(app, _)| format!("the app {app}")).collect();
-    if let Some(config) = document.get(CONFIG_SECTION) {
+    if let Some(config) = document.config_layer() {
         find_references(config, &FieldPath::root(), name, &mut users);
     }
     users
 }
 
 /// Returns the secrets that deploys of `app` have stored, and that nothing else needs.
-pub(crate) fn secrets_exclusive_to_app(document: &Value, app: &str) -> Vec<Name> {
+pub(crate) fn secrets_exclusive_to_app(document: &ClusterRecords, app: &str) -> Vec<Name> {
     let owner = SecretOwner::App(app.to_owned());
     let user = format!("the app {app}");
 
@@ -203,7 +202,7 @@ fn find_references(value: &Value, path: &FieldPath, name: &Name, found: &mut Vec
 pub(crate) async fn decrypt_and_audit(
     session: &Session,
     connection: &Connection,
-    document: &Value,
+    document: &ClusterRecords,
     name: &str,
     unreadable: impl FnOnce(&str) -> CommandError,
 ) -> Result<zeroize::Zeroizing<Vec<u8>>, CommandError> {
@@ -235,7 +234,7 @@ pub(crate) async fn record_read(
 /// Fails if one of these key files exists but cannot be read.
 pub(crate) fn decryptor(
     session: &Session,
-    document: &Value,
+    document: &ClusterRecords,
     cluster: ClusterId,
 ) -> Result<SecretLookup, CommandError> {
     Ok(raptor_machines::compute::secret_lookup(&open_vault(session, document, cluster)?))
@@ -245,7 +244,7 @@ pub(crate) fn decryptor(
 /// the home directory.
 pub(crate) fn open_vault(
     session: &Session,
-    document: &Value,
+    document: &ClusterRecords,
     cluster: ClusterId,
 ) -> Result<Arc<Vault>, CommandError> {
     let home = Home::new(&session.home);
@@ -257,14 +256,14 @@ pub(crate) fn open_vault(
     let member = member.as_ref().map(Decryptor::member);
     let decryptors = member.into_iter().chain(recovery.map(Decryptor::Recovery));
     let vault = Arc::new(Vault::new(decryptors.collect()));
-    vault.replace(Arc::new(records(document)));
+    vault.replace(Arc::new(document.secrets()));
     Ok(vault)
 }
 
 /// Returns whether a deploy has created the secret, to store the values of a service or the key of
 /// an app's files.
-pub(crate) fn belongs_to_revision(document: &Value, name: &Name) -> bool {
-    deploy::deployed_app_records(document).values().flat_map(|app| app.all_specs()).any(|spec| {
+pub(crate) fn belongs_to_revision(document: &ClusterRecords, name: &Name) -> bool {
+    document.deployed_apps().values().flat_map(|app| app.all_specs()).any(|spec| {
         let sealed = spec.services.values().filter_map(|service| service.sealed.as_ref());
         sealed.chain(&spec.files_key).any(|known| known == name.as_str())
     })
@@ -280,7 +279,7 @@ pub(crate) fn belongs_to_revision(document: &Value, name: &Name) -> bool {
 pub(crate) async fn replace_recovery_key(
     session: &Session,
     connection: &Connection,
-    document: &Value,
+    document: &ClusterRecords,
 ) -> Result<String, CommandError> {
     let home = Home::new(&session.home);
     let path = home.recovery_key_file(connection.status.cluster_id);
@@ -297,7 +296,7 @@ pub(crate) async fn replace_recovery_key(
     if let Some(key) = recovery_key::load(&path).map_err(failed)? {
         changes.push(backup_signing_key_change(&key, document)?);
     }
-    let rewrapped = recovery_key_changes(&records(document), &decryptors, recipient);
+    let rewrapped = recovery_key_changes(&document.secrets(), &decryptors, recipient);
     changes.extend(
         rewrapped
             .map_err(|error| CommandError::from_error_chain(ErrorKind::User, error.as_ref()))?,
@@ -318,12 +317,6 @@ pub(crate) fn load_decryption_keys(home: &Home) -> Result<Vec<Decryptor>, Comman
     let member = member.map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
     let kept = recovery_key::load_all(home).into_iter().map(|kept| Decryptor::Recovery(kept.key));
     Ok(member.as_ref().map(Decryptor::member).into_iter().chain(kept).collect())
-}
-
-/// Returns the records of the secrets in `document`, by name. Malformed records are left out.
-pub(crate) fn records(document: &Value) -> SecretRecords {
-    let records = fields::secrets().entries(document);
-    records.into_iter().map(|(name, record)| (name, Arc::new(record))).collect()
 }
 
 #[cfg(test)]

@@ -10,8 +10,7 @@ use raptor_machines::config::Home;
 use raptor_machines::infrastructure::{Infrastructure, RealInfrastructure};
 use raptor_machines::ssh::SudoAuth;
 use raptor_machines::ssh::shell::quote;
-use raptor_model::Name;
-use serde_json::Value;
+use raptor_model::{ClusterRecords, Name};
 
 use crate::confirm::Consent;
 use crate::connect::endpoint::Endpoint;
@@ -40,7 +39,7 @@ pub struct Session {
     pub sudo: SudoAuth,
     /// The document from a backup, which stands in for that of the cluster while a restore creates
     /// the cluster.
-    pub assumed_document: Option<Arc<Value>>,
+    pub assumed_document: Option<Arc<ClusterRecords>>,
     /// The user interface that shows messages and progress, and asks for confirmation.
     pub ui: Arc<dyn Ui>,
     /// The drivers and SSH connections with which machines are created and destroyed.

@@ -13,13 +13,12 @@ use raptor_api::{AgentError, ApiClient, ClientError, WriteRequest};
 use raptor_machines::config::trust::Setting;
 use raptor_model::sections::{CLUSTER_SECTION, CONFIG_SECTION, UPGRADES_SECTION};
 use raptor_model::version::is_newer;
-use raptor_model::{EventKind, FieldChange, Name, Progress};
+use raptor_model::{ClusterRecords, EventKind, FieldChange, Name, Progress};
 use raptor_planner::upgrade::{BinaryFile, Upgrade, UpgradeMember, UpgradePhase, UpgradeView};
 use raptor_planner::{fields, upgrade};
 use raptor_sys::clock::{self, wall_clock};
 use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
-use serde_json::Value;
 
 use crate::change::PlannedChange;
 use crate::configuration::{self, trust};
@@ -255,7 +254,7 @@ async fn read_view(connection: &Connection) -> Result<UpgradeView, CommandError>
 
 /// Returns the changes that remove the upgrades in `document`. If two upgrades start at the same
 /// time, the later one counts.
-fn remove_earlier(document: &Value) -> Vec<FieldChange> {
+fn remove_earlier(document: &ClusterRecords) -> Vec<FieldChange> {
     let upgrades = fields::upgrades();
     upgrades.keys(document).iter().map(|id| upgrades.entry(id).unset()).collect()
 }

@@ -19,19 +19,17 @@ use raptor_api::request::RemoveVolume;
 use raptor_api::{
     AgentError, ApiClient, ClientError, VolumeDriver, VolumeReport, VolumeRequest, WriteRequest,
 };
-use raptor_machines::executor::machine_records::machines;
 use raptor_model::display::{abridged_list, format_bytes};
 use raptor_model::sections::{APPS_SECTION, MACHINES_SECTION, VOLUME_HISTORIES_SECTION};
 use raptor_model::shell::quote_for_hint;
 use raptor_model::volume_history::PendingDeletion;
 use raptor_model::{
-    AppRecords, DataKey, EventKind, FieldChange, MachineRecords, Member, Name, NodeId,
+    AppRecords, ClusterRecords, DataKey, EventKind, FieldChange, MachineRecords, Member, Name,
+    NodeId,
 };
 use raptor_planner::fields;
 use raptor_planner::services::deletions::pending_deletions;
-use raptor_planner::services::deploy::{
-    all_app_records, change_to_record_leftover_data, deployed_app_records,
-};
+use raptor_planner::services::deploy::change_to_record_leftover_data;
 use raptor_planner::services::history_changes::{DeletedVolume, HistoryChangeBuilder};
 use raptor_planner::services::replication::{VolumeGroup, is_kept_with_copies, kept_volume_groups};
 use raptor_planner::services::volumes::{
@@ -39,7 +37,6 @@ use raptor_planner::services::volumes::{
 };
 use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
-use serde_json::Value;
 
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
@@ -51,12 +48,12 @@ use crate::volumes::offsite::replicated_volume_groups;
 /// Returns the volumes that only `app` uses, which `docker compose down --volumes` would delete.
 /// Volumes on unreachable members come last.
 pub(crate) fn volumes_exclusive_to_app(
-    document: &Value,
+    document: &ClusterRecords,
     app: &str,
     known: &[VolumeReport],
     members: &[Member],
 ) -> Vec<VolumeReport> {
-    let apps = deployed_app_records(document);
+    let apps = document.deployed_apps();
     let used = app_volumes(&apps);
     let is_own = |report: &&VolumeReport| {
         let mut users = used.iter().filter(|volume| volume.name == report.name).peekable();
@@ -134,8 +131,12 @@ pub(crate) fn undeleted_volumes(
 
 /// Returns sentences for the user about the directories and unnamed volumes of `app` that even
 /// `service rm --volumes` keeps.
-pub(crate) fn describe_kept_data(document: &Value, app: &str, members: &[Member]) -> Vec<String> {
-    let Some(record) = deployed_app_records(document).remove(app) else { return Vec::new() };
+pub(crate) fn describe_kept_data(
+    document: &ClusterRecords,
+    app: &str,
+    members: &[Member],
+) -> Vec<String> {
+    let Some(record) = document.deployed_app(app) else { return Vec::new() };
 
     let mut sentences = Vec::new();
     for (id, name) in app_data_locations(app, &record) {
@@ -170,8 +171,8 @@ volume.target, volume.service
 
 /// Returns the changes that mark the machines which keep data of `app` after its removal, so that
 /// no rule destroys them.
-pub(crate) fn kept_data_mark_changes(document: &Value, app: &str) -> Vec<FieldChange> {
-    let apps = deployed_app_records(document);
+pub(crate) fn kept_data_mark_changes(document: &ClusterRecords, app: &str) -> Vec<FieldChange> {
+    let apps = document.deployed_apps();
     let Some(record) = apps.get(app) else { return Vec::new() };
     app_data_locations(app, record)
         .into_iter()
@@ -181,8 +182,13 @@ pub(crate) fn kept_data_mark_changes(document: &Value, app: &str) -> Vec<FieldCh
 
 /// Returns the change that records that `app` has left the data `name` on the machine of `node`.
 /// Returns `None` for a member without a machine record, because no rule removes such a member.
-fn record_left_data(document: &Value, node: NodeId, name: &str, app: &str) -> Option<FieldChange> {
-    change_to_record_leftover_data(&machines(document), node, name, app)
+fn record_left_data(
+    document: &ClusterRecords,
+    node: NodeId,
+    name: &str,
+    app: &str,
+) -> Option<FieldChange> {
+    change_to_record_leftover_data(&document.machines(), node, name, app)
 }
 
 /// Finds the machine on which a removed app has left the absolute `path`. Returns the machine's
@@ -244,13 +250,13 @@ pub(crate) async fn remove_volume(
 /// `is_absent` is true. `is_absent` gets the member's name, or `None` for a member that has left
 /// the cluster.
 fn forget_absent(
-    document: &Value,
+    document: &ClusterRecords,
     members: &[Member],
     name: &str,
     is_absent: impl Fn(Option<&Name>) -> bool,
 ) -> Vec<FieldChange> {
-    let apps = all_app_records(document);
-    let machines = machines(document);
+    let apps = document.all_apps();
+    let machines = document.machines();
     let owners = apps.values().flat_map(|app| app.owners.values().copied());
     let nodes: BTreeSet<NodeId> = owners.chain(members.iter().map(|member| member.id)).collect();
 
@@ -327,11 +333,11 @@ pub struct VolumePlan {
 
 /// Returns the groups of replicated volumes that contain `volume`. Fails if the volume is not
 /// replicated.
-fn groups_with(document: &Value, volume: &str) -> Result<Vec<VolumeGroup>, CommandError> {
+fn groups_with(document: &ClusterRecords, volume: &str) -> Result<Vec<VolumeGroup>, CommandError> {
     let mut groups = replicated_volume_groups(document);
     groups.retain(|group| group.volumes.iter().any(|other| other.name == volume));
     if groups.is_empty() {
-        for (app, record) in all_app_records(document) {
+        for (app, record) in document.all_apps() {
             let is_replicated = is_kept_with_copies(&record, volume);
             groups.extend(kept_volume_groups(&app, &record, |kept| {
                 is_replicated && kept.name == volume

@@ -4,8 +4,8 @@ pub mod schedule;
 
 use data_encoding::BASE64;
 use raptor_api::AgentStatus;
-use raptor_model::sections::{ANCESTOR_CLUSTERS_SECTION, BACKUPS_SECTION, CONFIG_SECTION};
-use raptor_model::{FieldChange, RELEASE_VERSION};
+use raptor_model::sections::{ANCESTOR_CLUSTERS_SECTION, BACKUPS_SECTION};
+use raptor_model::{ClusterRecords, FieldChange, RELEASE_VERSION};
 use raptor_store::backup::{
     AncestorClusters, Archive, ArchiveContent, ArchiveError, ArchiveHeader,
 };
@@ -50,7 +50,7 @@ pub enum BackupError {
 /// Fails if the cluster has no valid recovery key, if the modules cannot be read, or if encryption
 /// fails.
 pub fn create_encrypted_archive(
-    document: &Value,
+    document: &ClusterRecords,
     status: &AgentStatus,
     home: &Home,
     proof: Option<&BackupMacKey>,
@@ -86,10 +86,14 @@ pub fn create_encrypted_archive(
 
 /// Returns the earlier clusters from whose backups this cluster was restored. Skips invalid
 /// entries.
-pub fn ancestor_clusters(document: &Value) -> AncestorClusters {
+pub fn ancestor_clusters(document: &ClusterRecords) -> AncestorClusters {
     let mut ancestors = AncestorClusters::new();
-    for (id, value) in
-        document.get(ANCESTOR_CLUSTERS_SECTION).and_then(Value::as_object).into_iter().flatten()
+    for (id, value) in document
+        .raw()
+        .get(ANCESTOR_CLUSTERS_SECTION)
+        .and_then(Value::as_object)
+        .into_iter()
+        .flatten()
     {
         if let Ok(id) = id.parse()
             && let Ok(value) = serde_json::from_value(value.clone())
@@ -101,13 +105,12 @@ pub fn ancestor_clusters(document: &Value) -> AncestorClusters {
 }
 
 /// Returns the changes that make the members retry their failed backups at once.
-pub fn backup_retry_changes(document: &Value) -> Vec<FieldChange> {
+pub fn backup_retry_changes(document: &ClusterRecords) -> Vec<FieldChange> {
     let mut changes = Vec::new();
-    for target in
-        document[CONFIG_SECTION]["backup"]["targets"].as_object().into_iter().flat_map(Map::keys)
+    for target in document.config()["backup"]["targets"].as_object().into_iter().flat_map(Map::keys)
     {
         // Without a readable record, the backup is due anyway.
-        let Ok(record) = LastBackup::deserialize(&document[BACKUPS_SECTION][target]) else {
+        let Ok(record) = LastBackup::deserialize(&document.raw()[BACKUPS_SECTION][target]) else {
             continue;
         };
         changes.extend(record.retry_change(target));

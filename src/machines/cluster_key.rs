@@ -6,12 +6,12 @@
 use std::time::Duration;
 
 use raptor_model::{
-    EncryptedValue, FieldChange, NodeId, Purpose, SecretOwner, SecretRecord, SshKey, Timestamp,
+    ClusterRecords, EncryptedValue, FieldChange, NodeId, Purpose, SecretOwner, SecretRecord,
+    SshKey, Timestamp,
 };
 use raptor_planner::fields;
 use raptor_store::secrets::{AgeRecipient, SealError, seal};
 use raptor_sys::clock::{self, RandomError};
-use serde_json::Value;
 use zeroize::Zeroizing;
 
 use crate::recovery_key;
@@ -83,7 +83,7 @@ pub fn public_key_in_record(record: &SecretRecord) -> Option<&str> {
 
 /// Returns the public half of the cluster's SSH key in `document`, or `None` if there is no valid
 /// one.
-pub(crate) fn public_key_in_document(document: &Value) -> Option<String> {
+pub(crate) fn public_key_in_document(document: &ClusterRecords) -> Option<String> {
     let record = fields::secret(CLUSTER_SSH_KEY_SECRET).get(document)?;
     public_key_in_record(&record).map(str::to_owned)
 }
@@ -95,7 +95,7 @@ pub(crate) fn public_key_in_document(document: &Value) -> Option<String> {
 ///
 /// Fails if the system provides no random numbers, or if the encryption fails.
 pub fn renewal_change_if_due(
-    document: &Value,
+    document: &ClusterRecords,
     now: Timestamp,
 ) -> Result<Option<FieldChange>, ClusterKeyError> {
     let known = fields::secret(CLUSTER_SSH_KEY_SECRET).json(document);
@@ -115,7 +115,10 @@ pub fn renewal_change_if_due(
 /// # Errors
 ///
 /// Fails if the system provides no random numbers, or if the encryption fails.
-pub fn new_key_change(document: &Value, now: Timestamp) -> Result<FieldChange, ClusterKeyError> {
+pub fn new_key_change(
+    document: &ClusterRecords,
+    now: Timestamp,
+) -> Result<FieldChange, ClusterKeyError> {
     let secret = fields::secret(CLUSTER_SSH_KEY_SECRET);
     let recovery = recovery_key::recipients(document).unwrap_or_default();
     let (id, value) = generate_encrypted(full_members(document), &recovery, now)?;
@@ -127,7 +130,7 @@ pub fn new_key_change(document: &Value, now: Timestamp) -> Result<FieldChange, C
 }
 
 /// Returns the members in `document` that have the role `full` and are not evicted.
-pub fn full_members(document: &Value) -> Vec<NodeId> {
+pub fn full_members(document: &ClusterRecords) -> Vec<NodeId> {
     let mut nodes = fields::members().keys(document);
     nodes.retain(|node| {
         let member = fields::member(*node);

@@ -37,8 +37,8 @@ use raptor_api::{ApiClient, WriteRequest};
 use raptor_model::pool::POOL_COMPUTE_TYPE;
 use raptor_model::sections::{MEMBERS_SECTION, RECOVERY_KEYS_SECTION, SECRETS_SECTION};
 use raptor_model::{
-    ClusterId, FieldChange, JumpHosts, Name, NodeId, Progress, RequestId, SecretRecord,
-    SshDestination,
+    ClusterId, ClusterRecords, FieldChange, JumpHosts, Name, NodeId, Progress, RequestId,
+    SecretRecord, SshDestination,
 };
 use raptor_planner::fields;
 use raptor_store::secrets::{AgeIdentity, BACKUP_MAC_KEY_SECRET, BackupMacKey, seal};
@@ -491,7 +491,10 @@ impl MachineExecutor {
 /// # Errors
 ///
 /// Fails if the system provides no random numbers, or if the encryption fails.
-pub fn backup_signing_key_change(key: &AgeIdentity, document: &Value) -> Result<FieldChange> {
+pub fn backup_signing_key_change(
+    key: &AgeIdentity,
+    document: &ClusterRecords,
+) -> Result<FieldChange> {
     let seed = Zeroizing::new(clock::random_bytes().context(BACKUP_KEY_STEP)?);
     let id = clock::random_id().context(BACKUP_KEY_STEP)?;
     let text = BackupMacKey::of(key).to_text();

@@ -6,13 +6,12 @@
 
 use std::path::{Path, PathBuf};
 
-use raptor_model::sections::RECOVERY_KEYS_SECTION;
-use raptor_model::{ClusterId, Name};
+use raptor_model::{ClusterId, ClusterRecords, Name};
+use raptor_planner::fields;
 use raptor_store::secrets::{AgeIdentity, AgeRecipient, SealError};
 use raptor_sys::clock::{self, RandomError, wall_clock};
 use raptor_sys::files::{FileError, create_directory, write_atomic};
 use raptor_sys::text_file;
-use serde_json::Value;
 use zeroize::Zeroizing;
 
 use crate::config::{Home, IdentityFileError, identity_file};
@@ -57,12 +56,11 @@ pub enum RecoveryKeyError {
 /// # Errors
 ///
 /// Returns [`RecoveryKeyError::Public`] if one of them is malformed.
-pub fn recipients(document: &Value) -> Result<Vec<AgeRecipient>, RecoveryKeyError> {
+pub fn recipients(document: &ClusterRecords) -> Result<Vec<AgeRecipient>, RecoveryKeyError> {
     let parse = |key: &String| {
         key.parse().map_err(|source| RecoveryKeyError::Public { key: key.clone(), source })
     };
-    let keys = document.get(RECOVERY_KEYS_SECTION).and_then(Value::as_object);
-    keys.into_iter().flatten().map(|(key, _)| parse(key)).collect()
+    fields::recovery_keys().keys(document).iter().map(parse).collect()
 }
 
 /// Reads a recovery key from a file. Returns `None` if the file does not exist.

@@ -81,6 +81,7 @@ pub mod pool;
 pub mod problem;
 pub mod progress;
 mod purpose;
+pub mod records;
 pub mod root_cause;
 pub mod route_options;
 pub mod scaling_rule;
@@ -132,6 +133,7 @@ pub use problem::{
 };
 pub use progress::{AnnotatedProgress, NoProgress, Progress};
 pub use purpose::Purpose;
+pub use records::ClusterRecords;
 pub use scaling_rule::{DEFAULT_RULE, FleetLimits, ScalingRule, ScalingRules, UNSELECTABLE_KEYS};
 pub use schedule::Schedule;
 pub use secret::{EncryptedValue, SecretExposure, SecretOwner, SecretRecord, SecretRecords};

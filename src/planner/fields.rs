@@ -18,9 +18,10 @@ use raptor_model::sections::{
     UPGRADES_SECTION,
 };
 use raptor_model::{
-    CertificateRecord, ClusterId, EncryptedValue, FieldChange, FieldPath, Labels, MachineAccess,
-    MachineRecord, MachineRecords, MemberRecord, Name, NodeId, RemovalMark, RequestId, Role,
-    SecretExposure, SecretOwner, SecretRecord, Selector, TicketRecord, Timestamp, Tombstones,
+    CertificateRecord, ClusterId, ClusterRecords, EncryptedValue, FieldChange, FieldPath, Labels,
+    MachineAccess, MachineRecord, MachineRecords, MemberRecord, Name, NodeId, RemovalMark,
+    RequestId, Role, SecretExposure, SecretOwner, SecretRecord, Selector, TicketRecord, Timestamp,
+    Tombstones,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -59,7 +60,7 @@ impl<T> Field<T> {
     }
 
     /// Returns the value in `document`, or `None` if the value is missing or has another type.
-    pub fn get(&self, document: &Value) -> Option<T>
+    pub fn get(&self, document: &ClusterRecords) -> Option<T>
     where
         T: DeserializeOwned,
     {
@@ -67,12 +68,12 @@ impl<T> Field<T> {
     }
 
     /// Returns the value in `document` without checking its type.
-    pub fn json<'d>(&self, document: &'d Value) -> Option<&'d Value> {
-        self.path.value_in(document)
+    pub fn json<'d>(&self, document: &'d ClusterRecords) -> Option<&'d Value> {
+        self.path.value_in(document.raw())
     }
 
     /// Returns whether `document` has a value of any type at this field.
-    pub fn exists(&self, document: &Value) -> bool {
+    pub fn exists(&self, document: &ClusterRecords) -> bool {
         self.json(document).is_some()
     }
 
@@ -101,7 +102,7 @@ impl<K, V> Field<BTreeMap<K, V>> {
     }
 
     /// Returns the entries of this map in `document`, without those that cannot be parsed.
-    pub fn entries(&self, document: &Value) -> BTreeMap<K, V>
+    pub fn entries(&self, document: &ClusterRecords) -> BTreeMap<K, V>
     where
         K: FromStr + Ord,
         V: DeserializeOwned,
@@ -113,7 +114,7 @@ impl<K, V> Field<BTreeMap<K, V>> {
     }
 
     /// Returns the keys of this map in `document`, including those whose values cannot be parsed.
-    pub fn keys(&self, document: &Value) -> Vec<K>
+    pub fn keys(&self, document: &ClusterRecords) -> Vec<K>
     where
         K: FromStr,
     {
@@ -142,7 +143,7 @@ impl<K, V> Field<BTreeMap<K, V>> {
 
 impl Field<bool> {
     /// Returns whether this flag is `true` in `document`. A missing flag counts as `false`.
-    pub fn is_true(&self, document: &Value) -> bool {
+    pub fn is_true(&self, document: &ClusterRecords) -> bool {
         self.get(document) == Some(true)
     }
 }
@@ -187,6 +188,7 @@ impl Field<MemberRecord> {
         evicted: bool,
         stolen: bool,
         added_at: Timestamp,
+        added_by: NodeId,
     }
 
     /// Returns the field with the `DOCKER-USER` rules of the member's host.
@@ -217,7 +219,12 @@ pub struct Drain {
 
 /// Returns the field with the record of the join ticket `id`.
 pub fn ticket(id: &str) -> Field<TicketRecord> {
-    section::<Value>(TICKETS_SECTION).child(id)
+    tickets().entry(id)
+}
+
+/// Returns the field with the records of all join tickets, by id.
+pub fn tickets() -> Field<BTreeMap<String, TicketRecord>> {
+    section(TICKETS_SECTION)
 }
 
 impl Field<TicketRecord> {
@@ -281,7 +288,12 @@ pub fn tombstones() -> Field<Tombstones> {
 /// Returns the field with the public SSH key that new machines accept from `owner`, as a line of
 /// `authorized_keys`.
 pub fn ssh_key(owner: &str) -> Field<String> {
-    section::<Value>(SSH_KEYS_SECTION).child(owner)
+    ssh_keys().entry(owner)
+}
+
+/// Returns the field with the public SSH keys that new machines accept, by owner.
+pub fn ssh_keys() -> Field<BTreeMap<String, String>> {
+    section(SSH_KEYS_SECTION)
 }
 
 /// Returns the field with a revoked public SSH key, which machines must reject.
@@ -346,7 +358,12 @@ pub fn throwaway_cluster_flag() -> Field<bool> {
 /// Returns the field with the result of the last backup to `target`. The agent's crate defines the
 /// value's type.
 pub fn last_backup(target: &str) -> Field<Value> {
-    section::<Value>(BACKUPS_SECTION).child(target)
+    last_backups().entry(target)
+}
+
+/// Returns the field with the results of the last backups, by target.
+pub fn last_backups() -> Field<BTreeMap<String, Value>> {
+    section(BACKUPS_SECTION)
 }
 
 /// Returns the field that exists until `raptor restore` has finished. The agent's crate defines the

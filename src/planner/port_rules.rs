@@ -9,7 +9,8 @@ use raptor_model::exposure::Scope;
 use raptor_model::sections::{FORMER_PORT_RULES_SECTION, MEMBERS_SECTION};
 use raptor_model::service::PublishedPort;
 use raptor_model::{
-    AppRecords, FieldChange, FieldPath, MemberRecord, Name, Problem, Reason, Subject,
+    AppRecords, ClusterRecords, FieldChange, FieldPath, MemberRecord, Name, Problem, Reason,
+    Subject,
 };
 use serde::Deserialize as _;
 use serde_json::{Map, Value, json};
@@ -65,10 +66,10 @@ pub struct FormerRules {
 /// Returns the records in a `section` of `document` whose rules apply to a service, each with the
 /// id of its member.
 fn records_with_rules<'a>(
-    document: &'a Value,
+    document: &'a ClusterRecords,
     section: &str,
 ) -> impl Iterator<Item = (&'a String, &'a Value, RecordedRules)> + use<'a> {
-    document[section].as_object().into_iter().flatten().filter_map(|(node, record)| {
+    document.raw()[section].as_object().into_iter().flatten().filter_map(|(node, record)| {
         let recorded = RecordedRules::from_fields(record.as_object()?);
         let is_in_effect = !recorded.rules.is_empty() && !recorded.services.is_empty();
         is_in_effect.then_some((node, record, recorded))
@@ -76,7 +77,7 @@ fn records_with_rules<'a>(
 }
 
 /// Returns the rules of all former members in `document`, which must contain [`SECTIONS`].
-pub fn former_rules(document: &Value) -> Vec<FormerRules> {
+pub fn former_rules(document: &ClusterRecords) -> Vec<FormerRules> {
     let mut found = Vec::new();
     for section in SECTIONS {
         for (node, record, recorded) in records_with_rules(document, section) {
@@ -93,7 +94,7 @@ pub fn former_rules(document: &Value) -> Vec<FormerRules> {
 
 /// Returns the changes that keep the rules of all members in the backed-up `document` in effect in a
 /// new cluster, which has none of those members.
-pub fn restore_changes(document: &Value) -> Vec<FieldChange> {
+pub fn restore_changes(document: &ClusterRecords) -> Vec<FieldChange> {
     let mut changes = Vec::new();
     for section in SECTIONS {
         for (node, record, _) in records_with_rules(document, section) {
@@ -111,7 +112,7 @@ pub fn restore_changes(document: &Value) -> Vec<FieldChange> {
 
 /// Returns the changes after which the rules of former members no longer apply to `app`. `document`
 /// must contain [`SECTIONS`].
-pub fn release_changes(document: &Value, app: &str) -> Vec<FieldChange> {
+pub fn release_changes(document: &ClusterRecords, app: &str) -> Vec<FieldChange> {
     let prefix = format!("{app}/");
     let mut changes = Vec::new();
     for FormerRules { path, recorded, .. } in former_rules(document) {

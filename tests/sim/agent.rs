@@ -13,9 +13,7 @@ use raptor_agent::process::supervisor::ExitAction;
 use raptor_agent::server::context::AgentContext;
 use raptor_api::transport::{Body, RawRequest, RawResponse, Transport};
 use raptor_api::{ApiClient, ClientError};
-use raptor_machines::executor::machine_records::machines;
 use raptor_model::AppRecords;
-use raptor_planner::services::deploy::deployed_app_records;
 use raptor_sys::task::spawn;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
@@ -106,7 +104,7 @@ async fn sample_document(
         let Ok(document) = api.document().await else { continue };
 
         machine.state().secret_keys.extend(secret_keys(&document));
-        let mut records = machines(&document).into_values();
+        let mut records = document.machines().into_values();
         if records.any(|record| record.node == Some(agent.me()) && record.lifecycle.needs_engine) {
             machine.state().has_engine = true;
         }
@@ -118,7 +116,7 @@ async fn sample_document(
 
         let apps = agent.tasks().app_records();
         if apps == previous_apps
-            && apps.as_deref().is_some_and(|apps| *apps != deployed_app_records(&document))
+            && apps.as_deref().is_some_and(|apps| *apps != document.deployed_apps())
         {
             lagging_samples.fetch_add(1, Ordering::Relaxed);
         } else {

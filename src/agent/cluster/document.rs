@@ -232,7 +232,7 @@ impl DocumentView {
         sections[FORMER_PORT_RULES_SECTION] =
             json!(document.get(&FieldPath::root().join(FORMER_PORT_RULES_SECTION)));
         sections[MEMBERS_SECTION] = json!(self.admissions.evicted);
-        self.former_port_rules = Arc::new(port_rules::former_rules(&sections));
+        self.former_port_rules = Arc::new(port_rules::former_rules(&sections.into()));
     }
 
     fn update_secrets(&mut self, records: &Records) {

@@ -13,7 +13,6 @@ use raptor_api::{AgentError, ApiClient, BootstrapInfo, BootstrapPeer, ClientErro
 use raptor_machines::compute::ComputeCause;
 use raptor_machines::compute::pool::PoolError;
 use raptor_machines::config::Home;
-use raptor_machines::executor::machine_records::machines;
 use raptor_machines::executor::{
     self, AgentLocation, DestroyResult, MachineExecutor, MachineSource, MachineToAdd, create,
     destroy_instance, may_have_data, open_agent,
@@ -214,7 +213,7 @@ impl StepRunner {
         member: &Member,
         losses: &[Loss],
     ) -> Result<(), ClientError> {
-        let records = machines(&self.client.document().await?);
+        let records = self.client.document().await?.machines();
         let mut changes = Vec::new();
         for loss in losses {
             if loss.member == member.name && loss.reason == LossReason::Unused && loss.app.is_none()

@@ -20,7 +20,6 @@ use raptor_model::{
     LogStream, MemberAttributes, NodeId, Role, SchedulingStamp, ServiceSpec, Status, TaskExit,
     TaskId, TaskPhase, TaskSpec, TaskStatus, Timestamp,
 };
-use raptor_planner::services::deploy::deployed_app_records;
 use raptor_planner::services::history_changes::HistoryChangeBuilder;
 use raptor_planner::services::member_report::MemberReport;
 use raptor_planner::services::status::TaskStateSummary;
@@ -579,7 +578,7 @@ impl Cluster {
         let mut document = lock(&self.document);
         change(&mut document);
         for member in &self.members {
-            let records = deployed_app_records(&document);
+            let records = document.deployed_apps();
             let all = (0..self.members.len()).map(|index| self.attributes(index));
             let workers = all.filter(|member| member.role == Role::Worker);
             let grants = workers.map(|worker| (worker.id, Grant::of(&worker, &records)));
@@ -595,7 +594,7 @@ impl Cluster {
 
     /// Makes a member the owner of the volume `shop_data`.
     pub(crate) async fn give_volume_to(&self, index: usize) {
-        let record = deployed_app_records(&lock(&self.document)).remove("shop").unwrap_or_default();
+        let record = lock(&self.document).deployed_app("shop").unwrap_or_default();
         let history = HistoryChangeBuilder { app: "shop", record: &record };
         let changes =
             Vec::from_iter(history.set_owner(&"shop_data".into(), self.members[index].id));
@@ -644,7 +643,7 @@ impl Cluster {
     }
 
     pub(crate) fn record(&self, app: &str) -> Arc<AppRecord> {
-        deployed_app_records(&lock(&self.document))[app].clone()
+        lock(&self.document).deployed_apps()[app].clone()
     }
 
     pub(crate) fn is_deployed(&self, app: &str) -> bool {

@@ -16,13 +16,13 @@ use raptor_model::sealed::SealedValues;
 use raptor_model::secret::access_denial_reason;
 use raptor_model::service::{HttpRoute, Placement};
 use raptor_model::{
-    AppSpec, FieldChange, Name, Purpose, SecretOwner, SecretRecord, SecretRecords, ServiceSpec,
+    AppSpec, ClusterRecords, FieldChange, Name, Purpose, SecretOwner, SecretRecord, SecretRecords,
+    ServiceSpec,
 };
 use raptor_planner::fields;
-use raptor_planner::services::deploy;
 use raptor_store::secrets::AppKey;
 use raptor_store::secrets::names::{SECRET_ID_SIZE, compose_secret_name, secret_name_with_id};
-use serde_json::{Value, json};
+use serde_json::json;
 use zeroize::Zeroizing;
 
 use crate::apps::reject_newer_app_records;
@@ -60,7 +60,7 @@ impl AppSecrets {
     pub async fn load(
         session: &Session,
         connection: &Connection,
-        document: &Value,
+        document: &ClusterRecords,
         app: &str,
     ) -> Result<Self, CommandError> {
         if !connection.status.role.may(Purpose::ServeOperator) {
@@ -80,7 +80,7 @@ impl AppSecrets {
         let mut stored: BTreeMap<_, _> =
             response.values.into_iter().map(|(name, text)| (name, Zeroizing::new(text))).collect();
 
-        let records = secrets::records(document);
+        let records = document.secrets();
         let decrypt = secrets::decryptor(session, document, connection.status.cluster_id)?;
         for (name, _) in records.iter().filter(|(_, record)| record.app() == Some(app)) {
             if !stored.contains_key(name.as_str())
@@ -90,7 +90,7 @@ impl AppSecrets {
             }
         }
 
-        let record = deploy::deployed_app_records(document).remove(app).unwrap_or_default();
+        let record = document.deployed_app(app).unwrap_or_default();
         let kept = record.current_specs().chain(record.all_specs()).cloned().collect();
         let recipient_count = full_members(document).len();
         Ok(Self {
@@ -258,7 +258,7 @@ impl AppSecrets {
         &self,
         session: &Session,
         connection: &Connection,
-        document: &Value,
+        document: &ClusterRecords,
         spec: &AppSpec,
     ) -> Result<Vec<FieldChange>, CommandError> {
         let needed = spec.secrets();
@@ -348,6 +348,8 @@ fn check_route_secrets(reading: &ParsedProject) -> Result<(), CommandError> {
 
 #[cfg(test)]
 mod tests {
+    use raptor_planner::services::deploy;
+
     use super::*;
 
     /// Deploys 300 services to 100 members, and returns the secret of each.

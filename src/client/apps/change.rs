@@ -184,7 +184,7 @@ impl ServiceWrite {
             tokio::time::sleep(MOVE_POLL_INTERVAL).await;
             // `wait` handles an unreachable agent and a removed app.
             let Ok(document) = client.app_sections().await else { continue };
-            let Some(record) = deploy::deployed_app_records(&document).remove(&self.app) else {
+            let Some(record) = document.deployed_app(&self.app) else {
                 continue;
             };
 
@@ -484,7 +484,7 @@ pub async fn prepare_scale(
 }
 
 async fn deployed_record(client: &ApiClient, app: &str) -> Result<Arc<AppRecord>, CommandError> {
-    let record = deploy::deployed_app_records(&client.app_sections().await?).remove(app);
+    let record = client.app_sections().await?.deployed_app(app);
     record.ok_or_else(|| CommandError::user(format!("{app} was removed")))
 }
 
@@ -542,7 +542,7 @@ impl Rollback {
         app: String,
         prefix: Option<String>,
     ) -> Result<Self, CommandError> {
-        let apps = deploy::deployed_app_records(&client.app_sections().await?);
+        let apps = client.app_sections().await?.deployed_apps();
         let record =
             apps.get(&app).ok_or_else(|| CommandError::user(format!("{app} was removed")))?;
 

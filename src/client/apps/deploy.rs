@@ -11,7 +11,6 @@ use std::sync::Arc;
 
 use raptor_api::{ApiClient, PlanRequest, WriteRequest};
 use raptor_compose::{ParsedProject, ProjectFileError, ProjectFiles};
-use raptor_machines::executor::machine_records::machines;
 use raptor_model::exposure::{MemberNetwork, OpenPorts};
 use raptor_model::nested_mounts::{mark_nested_mounts, replaceable_plugin_mount};
 use raptor_model::sections::SECRETS_SECTION;
@@ -221,7 +220,7 @@ impl PreparedDeploy {
         let started = Instant::now();
         let client = &connection.client;
         let document = client.document().await?;
-        let apps = deploy::all_app_records(&document);
+        let apps = document.all_apps();
         let record = apps
             .get(&reading.app.name)
             .filter(|record| !record.is_removed())
@@ -233,7 +232,7 @@ impl PreparedDeploy {
         secrets.name_compose_secrets(&mut reading)?;
         let (mut spec, renewed) = select_services(&apps, old, &reading, only)?;
 
-        let machines = machines(&document);
+        let machines = document.machines();
         let members = client.members().await?;
         let networks = members
             .iter()

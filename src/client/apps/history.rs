@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use raptor_api::ApiClient;
 use raptor_model::service::Runtime;
 use raptor_model::{AppRecord, AppSpec, Attempt, Revision, Timestamp};
-use raptor_planner::services::deploy::deployed_app_records;
 use raptor_planner::services::{ChangeKind, ServiceChange, changes};
 use serde::Serialize;
 
@@ -50,8 +49,7 @@ pub struct AppHistory {
 ///
 /// Fails if the member does not respond.
 pub async fn history(client: &ApiClient, app: &str) -> Result<AppHistory, CommandError> {
-    let record =
-        deployed_app_records(&client.app_sections().await?).remove(app).unwrap_or_default();
+    let record = client.app_sections().await?.deployed_app(app).unwrap_or_default();
     Ok(AppHistory {
         deploys: rows(&record),
         rollback_target: default_rollback_target(&record).cloned(),

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use raptor_api::{ApiClient, WriteRequest};
 use raptor_model::{AppRecord, FieldChange, Status};
 use raptor_planner::app_fields::IntentFields;
-use raptor_planner::services::deploy::all_app_records;
 use raptor_planner::services::replication::{
     VolumeGroup, is_kept_with_copies, kept_volume_groups, volume_groups,
 };
@@ -121,7 +120,7 @@ async fn groups_to_save(
     client: &ApiClient,
     app: &str,
 ) -> Result<(Arc<AppRecord>, Vec<VolumeGroup>), CommandError> {
-    let record = all_app_records(&client.app_sections().await?).remove(app).unwrap_or_default();
+    let record = client.app_sections().await?.app(app).unwrap_or_default();
     let mut groups = volume_groups(app, &record);
 
     if record.is_removed() {

@@ -11,7 +11,6 @@ use raptor_api::ApiClient;
 use raptor_model::manifest::{Entry, path_in_app_directory, project_paths, subtree_digest};
 use raptor_model::service::paths_overlap;
 use raptor_model::{AppRecord, AppSpec, NodeId};
-use raptor_planner::services::deploy::all_app_records;
 use raptor_planner::services::survey::{DataPlan, MemberInventory, Survey};
 use raptor_sys::task::spawn_blocking;
 
@@ -39,7 +38,7 @@ pub(super) async fn find_live_merges(
     spec: &AppSpec,
     data: &DataPlan,
 ) -> Result<Vec<String>, CommandError> {
-    let apps = all_app_records(&client.app_sections().await?);
+    let apps = client.app_sections().await?.all_apps();
     let mut record = apps.get(&spec.name).map_or_default(|known| AppRecord::clone(known));
     data.add_to(&mut record);
 

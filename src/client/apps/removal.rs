@@ -8,7 +8,7 @@ use raptor_model::display::printable;
 use raptor_model::{AppRecords, EventKind, FieldChange, Name, Status};
 use raptor_planner::fields;
 use raptor_planner::services::deletions::{deletion_remedy, pending_deletions};
-use raptor_planner::services::deploy::{all_app_records, deployed_app_records, removal_changes};
+use raptor_planner::services::deploy::removal_changes;
 use raptor_planner::services::status::AppStatus;
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
@@ -94,7 +94,7 @@ pub async fn plan_removal(
     let document = client.document().await?;
     let listed = client.call(&ListVolumes).await?;
     let members = client.members().await?;
-    let all_apps = all_app_records(&document);
+    let all_apps = document.all_apps();
 
     let mut own = volumes_exclusive_to_app(&document, &app, &listed, &members);
     own.extend(undeleted_volumes(&all_apps, &app, &listed, &members));
@@ -115,8 +115,7 @@ pub async fn plan_removal(
 
     let filled = listed.iter().filter(|report| !report.is_missing && !report.is_empty);
     let filled = filled.map(|report| report.name.clone()).collect();
-    let mut changes =
-        removal_changes(&app, &deployed_app_records(&document), &filled, wall_clock());
+    let mut changes = removal_changes(&app, &document.deployed_apps(), &filled, wall_clock());
     changes.extend(kept_data_mark_changes(&document, &app));
     changes.extend(pending_deletions_change(&all_apps, &app, &deleted, &members));
     for sentence in describe_kept_data(&document, &app, &members) {
@@ -228,7 +227,7 @@ async fn check_owners_unchanged(
     planned: &AppRecords,
 ) -> Result<(), CommandError> {
     let Some(planned) = planned.get(app) else { return Ok(()) };
-    let current = all_app_records(&client.app_sections().await?).remove(app).unwrap_or_default();
+    let current = client.app_sections().await?.app(app).unwrap_or_default();
 
     for (key, owner) in &current.owners {
         if planned.owners.get(key).is_some_and(|former| former != owner) {
@@ -252,7 +251,7 @@ pub async fn check_removable(
     app: &str,
     with_volumes: bool,
 ) -> Result<(), CommandError> {
-    let all_apps = all_app_records(&client.app_sections().await?);
+    let all_apps = client.app_sections().await?.all_apps();
     if !pending_deletions(&all_apps, app).is_empty() {
         return Ok(());
     }

@@ -8,7 +8,7 @@ use raptor_compose::ParsedProject;
 use raptor_model::AppSpec;
 use raptor_planner::port_rules;
 use raptor_planner::services::Step;
-use raptor_planner::services::deploy::{deployed_app_records, running_spec};
+use raptor_planner::services::deploy::running_spec;
 use raptor_planner::services::replication::volume_groups;
 
 use crate::apps::current::with_dependencies;
@@ -54,7 +54,7 @@ impl PendingDeploy {
         interrupt: &Interrupt,
     ) -> Result<Option<PreDeploySnapshot>, CommandError> {
         let plan = self.deployment.plan_without_steps();
-        let record = deployed_app_records(&self.client.app_sections().await?).remove(&plan.app);
+        let record = self.client.app_sections().await?.deployed_app(&plan.app);
         let Some(record) = record.filter(|record| needs_snapshot(record, &self.app, &plan.changes))
         else {
             return Ok(None);
@@ -84,8 +84,7 @@ pub async fn prepare(
 
     let mut only = only.to_vec();
     if !only.is_empty() {
-        let record = deployed_app_records(&connection.client.app_sections().await?)
-            .remove(&reading.app.name);
+        let record = connection.client.app_sections().await?.deployed_app(&reading.app.name);
         only = with_dependencies(record.as_deref(), &reading.app, &only);
         retain_selected_builds(&mut reading, &only);
     }
@@ -182,7 +181,7 @@ async fn find_risks(
 
     let members = client.members().await?;
     if members.iter().any(|member| member.is_rootless) {
-        let record = deployed_app_records(&client.app_sections().await?).remove(&selected.name);
+        let record = client.app_sections().await?.deployed_app(&selected.name);
         risks.extend(rootless_risks(record.as_deref().and_then(running_spec), selected, &members));
     }
     Ok(risks)

@@ -8,7 +8,7 @@ use raptor_api::{ApiClient, ClientError};
 use raptor_model::display::format_duration;
 use raptor_model::snapshot::{OmissionReason, SnapshotKind};
 use raptor_model::{AppRecord, AppSpec, NodeId, Progress, Revision, ServiceSpec};
-use raptor_planner::services::deploy::{deployed_app_records, running_spec};
+use raptor_planner::services::deploy::running_spec;
 use raptor_planner::services::desired::job_kind;
 use raptor_planner::services::plan::JobKind;
 use raptor_planner::services::replication::{
@@ -269,7 +269,7 @@ pub async fn describe_new_replication(
     app: &str,
     before: Option<&AppRecord>,
 ) -> Result<Vec<String>, CommandError> {
-    let Some(record) = deployed_app_records(&client.app_sections().await?).remove(app) else {
+    let Some(record) = client.app_sections().await?.deployed_app(app) else {
         return Ok(Vec::new());
     };
     let before = before.filter(|record| record.last_good.is_some());

@@ -12,7 +12,6 @@ use raptor_api::request::{PollTasks, PolledMember};
 use raptor_api::snapshots::SuspendFailover;
 use raptor_model::snapshot::RepositoryId;
 use raptor_model::{Member, Name, NodeId, Purpose, Status};
-use raptor_planner::services::deploy::deployed_app_records;
 use raptor_planner::services::status::{ServiceReport, TaskReport, TaskStateSummary};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
@@ -68,8 +67,7 @@ async fn poll_tasks(
 ///
 /// Fails if neither the standby nor the witness releases the lease, or if the agent is unreachable.
 pub(crate) async fn suspend_failover(client: &ApiClient, app: &str) -> Result<(), CommandError> {
-    let record =
-        deployed_app_records(&client.app_sections().await?).remove(app).unwrap_or_default();
+    let record = client.app_sections().await?.deployed_app(app).unwrap_or_default();
     if record.possible_grantors().next().is_none() {
         return Ok(());
     }

@@ -109,7 +109,9 @@ fn read(session: &Session) -> Result<InitialSettings, CommandError> {
     // Members cannot use settings that name a module which only exists in this home directory.
     let home = session.home.join(MEMBERS_HOME);
     let member = Session { home, config_file: None, ..session.clone() };
-    for problem in configuration::validation_problems(&member, &json!({ DOCUMENT_KEY: layer }))? {
+    for problem in
+        configuration::validation_problems(&member, &json!({ DOCUMENT_KEY: layer }).into())?
+    {
         // Remove the whole server type. With only some of its modules, it would be a different
         // server type.
         if let ["server_types", name, ..] =
@@ -119,8 +121,10 @@ fn read(session: &Session) -> Result<InitialSettings, CommandError> {
         }
     }
 
-    let (layer, problems) =
-        configuration::layer_without_invalid_values(&member, &json!({ DOCUMENT_KEY: layer }))?;
+    let (layer, problems) = configuration::layer_without_invalid_values(
+        &member,
+        &json!({ DOCUMENT_KEY: layer }).into(),
+    )?;
     own.extend(problems.iter().map(|problem| problem.path.to_string()));
     Ok(InitialSettings { layer: without_empty_sections(layer), own })
 }

@@ -5,12 +5,12 @@ use raptor_machines::config::Home;
 use raptor_machines::config::load::without_comments_and_nulls;
 use raptor_machines::config::pending::{PendingEdit, leaf_paths, pending_edits};
 use raptor_machines::initialise;
-use raptor_model::{ClusterId, FieldChange};
+use raptor_model::{ClusterId, ClusterRecords, FieldChange};
 use serde_json::{Value, json};
 
+use crate::configuration;
 use crate::configuration::baseline::write_baseline;
 use crate::configuration::initial_settings::shared_settings;
-use crate::configuration::{self, DOCUMENT_KEY};
 use crate::connect::contexts::read_contexts;
 use crate::error::CommandError;
 use crate::session::Session;
@@ -76,14 +76,14 @@ pub(crate) fn may_have_edits(session: &Session) -> Result<bool, CommandError> {
 pub(crate) fn find_and_update_baseline(
     session: &Session,
     cluster: ClusterId,
-    document: &Value,
+    document: &ClusterRecords,
 ) -> Result<Vec<PendingEdit>, CommandError> {
     let Some(shared) = shared_keys(session)? else { return Ok(Vec::new()) };
 
     let before = read_baseline(session, cluster);
     let mut baseline = before.clone();
     let edits =
-        pending_edits(&mut baseline, &shared, &without_comments_and_nulls(&document[DOCUMENT_KEY]));
+        pending_edits(&mut baseline, &shared, &without_comments_and_nulls(document.config()));
     if baseline != before {
         write_baseline(session, cluster, &baseline);
     }
@@ -92,7 +92,10 @@ pub(crate) fn find_and_update_baseline(
 
 /// Returns the merged configuration, in which each shared setting has the cluster's value and not
 /// the file's.
-pub(crate) fn effective_config(session: &Session, document: &Value) -> Result<Value, CommandError> {
+pub(crate) fn effective_config(
+    session: &Session,
+    document: &ClusterRecords,
+) -> Result<Value, CommandError> {
     let mut merged = configuration::load_merged_json(session, Some(document))?;
     let Some(shared) = shared_keys(session)? else { return Ok(merged) };
     let of_cluster = configuration::load_without_file(session, document)?;

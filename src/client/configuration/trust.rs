@@ -10,15 +10,14 @@ use raptor_machines::config::load::{merge, read_accept_section, without_comments
 use raptor_machines::config::trust::{self, Setting};
 use raptor_machines::config::{AcceptConfig, Home, LoadedConfig};
 use raptor_machines::executor::create::home_for_new_machines;
-use raptor_machines::executor::machine_records::machines;
 use raptor_machines::executor::spawned_key_file;
 use raptor_machines::initialise;
 use raptor_model::shell::quote_for_hint;
-use raptor_model::{FieldChange, HookEvent, MachineAccess, MachineRecords};
+use raptor_model::{ClusterRecords, FieldChange, HookEvent, MachineAccess, MachineRecords};
 use raptor_planner::fields;
 use serde_json::{Value, json};
 
-use crate::configuration::{self, DOCUMENT_KEY};
+use crate::configuration;
 use crate::confirm::confirm;
 use crate::connect::contexts::{Contexts, read_contexts};
 use crate::connect::endpoint::Endpoint;
@@ -68,7 +67,7 @@ fn without_trusted(session: &Session, mut settings: Vec<Setting>) -> Vec<Setting
 ///
 /// Any document can claim this agent's cluster id. The result is therefore `true` only if the
 /// command could not have connected to another cluster.
-pub(crate) fn is_followed_by_local_agent(session: &Session, document: &Value) -> bool {
+pub(crate) fn is_followed_by_local_agent(session: &Session, document: &ClusterRecords) -> bool {
     let home = Home::new(&session.home);
     let own =
         initialise::load_key_and_machine_file(&home).ok().filter(|(_, machine)| !machine.evicted);
@@ -92,13 +91,13 @@ pub(crate) fn is_followed_by_local_agent(session: &Session, document: &Value) ->
 /// file is invalid.
 pub async fn confirm_and_load_config(
     session: &Session,
-    document: Option<&Value>,
+    document: Option<&ClusterRecords>,
     is_used: impl Fn(&Setting) -> bool,
 ) -> Result<LoadedConfig, CommandError> {
     if let Some(document) =
         document.filter(|document| !is_followed_by_local_agent(session, document))
     {
-        let mut settings = untrusted_settings(session, &document[DOCUMENT_KEY])?;
+        let mut settings = untrusted_settings(session, document.config())?;
         settings.retain(is_used);
         if !settings.is_empty() {
             // Invalid values are ignored, and must not stop a command.
@@ -226,10 +225,10 @@ pub(crate) fn is_for_drivers(setting: &Setting) -> bool {
 }
 
 /// Returns whether `setting` is needed to list or reach the machines in `document`.
-pub(crate) fn is_for_machines(document: &Value, setting: &Setting) -> bool {
+pub(crate) fn is_for_machines(document: &ClusterRecords, setting: &Setting) -> bool {
     let has_machines = |name: &str| {
         // Vagrant also gets the settings of Docker.
-        name == "docker" || machines(document).values().any(|record| record.compute_type == name)
+        name == "docker" || document.machines().values().any(|record| record.compute_type == name)
     };
     setting.section() == "ssh"
         || (is_for_drivers(setting) && setting.entry_name().is_none_or(has_machines))
@@ -268,13 +267,16 @@ pub(crate) fn known_ssh_key_paths(session: &Session) -> impl Iterator<Item = Pat
 
 /// Returns the machine records in `document`. The path of an SSH key is removed from a record
 /// unless the user has given that path to raptor on this host.
-pub(crate) fn trusted_machine_records(session: &Session, document: &Value) -> MachineRecords {
+pub(crate) fn trusted_machine_records(
+    session: &Session,
+    document: &ClusterRecords,
+) -> MachineRecords {
     let home = Home::new(&session.home);
     let mut trusted = trust::load_trusted_digests(&home);
     let used = known_ssh_key_paths(session).chain([spawned_key_file(&home)]);
     trusted.extend(used.map(|file| ssh_key_pseudo_setting(&file).digest()));
 
-    let mut records = machines(document);
+    let mut records = document.machines();
     for record in records.values_mut() {
         if let Some(MachineAccess::Ssh { identity_file, .. }) = &mut record.access {
             identity_file.take_if(|file| !trusted.contains(&ssh_key_pseudo_setting(file).digest()));

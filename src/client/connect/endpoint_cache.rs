@@ -142,7 +142,7 @@ pub(crate) async fn remember_endpoints(
     let mut accesses = Vec::new();
     let mut endpoints = Vec::new();
     for (request_id, record) in &machines {
-        let member = record.node.and_then(|node| document[MEMBERS_SECTION].get(node.to_string()));
+        let member = record.node.and_then(|node| fields::member(node).json(&document));
         let (Some(member), Some(access)) = (member, &record.access) else { continue };
         store_host_keys(session, *request_id, access);
 
@@ -162,7 +162,7 @@ pub(crate) async fn remember_endpoints(
     store_member_host_keys(session, connection.status.cluster_id, accesses, false);
     context.endpoints = endpoints.into_iter().take(MAX_ENDPOINTS).collect();
     let sections =
-        [&document[MEMBERS_SECTION], &document[CONFIG_SECTION]["rules"]].map(Value::as_object);
+        [&document.raw()[MEMBERS_SECTION], &document.config()["rules"]].map(Value::as_object);
     context.has_workers =
         sections.into_iter().flatten().any(|section| !section.values().all(may_serve_operator));
     let nodes = fields::members().keys(&document).into_iter();

@@ -86,8 +86,8 @@ async fn deliver_eviction(isolated: &Connection, others: &[Connection]) -> bool 
 
     for other in others {
         let Ok(document) = other.client.sections(&[MEMBERS_SECTION]).await else { continue };
-        let record = document[MEMBERS_SECTION][isolated.status.node.to_string()].clone();
-        let Ok(proof) = serde_json::from_value::<DeliverEviction>(record) else { continue };
+        let Some(record) = fields::member(isolated.status.node).json(&document) else { continue };
+        let Ok(proof) = serde_json::from_value::<DeliverEviction>(record.clone()) else { continue };
         // The agent verifies the signature, so `other` need not be trusted.
         if matches!(isolated.client.call(&proof).await, Ok(true)) {
             return true;

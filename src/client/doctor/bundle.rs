@@ -18,8 +18,8 @@ use flate2::write::GzEncoder;
 use futures_util::future::join_all;
 use raptor_api::request::GetAppSecrets;
 use raptor_machines::config::LayerName;
-use raptor_model::sections::{BACKUPS_SECTION, CONFIG_SECTION, MACHINES_SECTION, MEMBERS_SECTION};
-use raptor_planner::services::deploy;
+use raptor_model::ClusterRecords;
+use raptor_model::sections::{BACKUPS_SECTION, MACHINES_SECTION, MEMBERS_SECTION};
 use raptor_planner::services::status::AppStatus;
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -81,9 +81,9 @@ pub async fn write(
         }
     }
 
-    let document = targets.document.as_ref().unwrap_or(&Value::Null);
+    let document = targets.document.as_ref().unwrap_or(&ClusterRecords::default());
     let own = configuration::read_layer(session, LayerName::File, None).unwrap_or_default();
-    let mut settings = json!({ "cluster": document[CONFIG_SECTION], "this_computer": own });
+    let mut settings = json!({ "cluster": document.config(), "this_computer": own });
     redactor.mask_settings(&mut settings, false, false);
 
     let apps = match targets.client() {
@@ -91,7 +91,7 @@ pub async fn write(
         None => None,
     };
     let records: BTreeMap<_, _> = [MEMBERS_SECTION, MACHINES_SECTION, BACKUPS_SECTION]
-        .map(|section| (section, &document[section]))
+        .map(|section| (section, &document.raw()[section]))
         .into();
     let mut files = vec![
         ("doctor.json".to_owned(), json!(diagnosis)),
@@ -153,7 +153,7 @@ async fn learn_secrets(
     let connection = targets.connection.as_ref().ok()?;
     let document = targets.document.as_ref()?;
 
-    let requests = deploy::deployed_app_records(document).into_keys().map(|app| async move {
+    let requests = document.deployed_apps().into_keys().map(|app| async move {
         timeout(AGENT_TIMEOUT, connection.client.call(&GetAppSecrets { app })).await.ok()?.ok()
     });
     let app_secrets: BTreeMap<String, String> = join_all(requests)
@@ -165,7 +165,7 @@ async fn learn_secrets(
     let open = secrets::decryptor(session, document, connection.status.cluster_id).ok();
 
     let mut unread = 0;
-    for name in secrets::records(document).keys() {
+    for name in document.secrets().keys() {
         let decrypted = open.as_ref().and_then(|open| open(name.as_str()).ok());
         let Some(text) = decrypted.as_deref().or(app_secrets.get(name.as_str())) else {
             unread += 1;

@@ -11,13 +11,12 @@ use std::time::Duration;
 
 use raptor_machines::ssh::shell::{quote, quote_all};
 use raptor_model::display::format_duration;
-use raptor_model::sections::{BACKUPS_SECTION, RECOVERY_KEYS_SECTION, THROWAWAY_FLAG_SECTION};
 use raptor_model::shell::quote_for_hint;
 use raptor_model::{Problem, ProblemKind, Reason, SubjectKind, Timestamp};
+use raptor_planner::fields;
 use serde::Serialize;
 
 use crate::connect::endpoint::Endpoint;
-use crate::doctor::RECOVERY_SAVED_SECTION;
 use crate::doctor::diagnosis::evidence::{ClusterEvidence, MachineEvidence};
 use crate::doctor::firewall;
 use crate::volumes::offsite::{ADD_TARGET_EXAMPLE, replicated_volume_names};
@@ -423,7 +422,7 @@ impl<'a> Checker<'a> {
             (None, _) => Err("no full member is reachable".to_owned()),
         };
         let (document, backup) = match known {
-            Ok((document, _)) if document.get(THROWAWAY_FLAG_SECTION).is_some() => return,
+            Ok((document, _)) if fields::throwaway_cluster_flag().exists(document) => return,
             Ok((document, config)) => (document, &config.backup),
             Err(reason) => {
                 self.add(Verdict::NotChecked, Check::Backup, None, &reason);
@@ -432,17 +431,18 @@ impl<'a> Checker<'a> {
             }
         };
 
-        let records = document[BACKUPS_SECTION].as_object().into_iter().flatten();
+        let records = fields::last_backups().entries(document);
         let times =
-            records.filter_map(|(_, record)| serde_json::from_value(record["at"].clone()).ok());
+            records.values().filter_map(|record| serde_json::from_value(record["at"].clone()).ok());
         let limit = match Duration::from_millis(backup.every_ms) {
             every if every.is_zero() || backup.targets.is_empty() => MAX_MANUAL_BACKUP_AGE,
             every => every * 2 + BACKUP_GRACE_PERIOD,
         };
-        let one_off = &document[BACKUPS_SECTION][crate::doctor::MANUAL_BACKUP_KEY]["volumes"];
+        let one_off =
+            fields::last_backup(crate::doctor::MANUAL_BACKUP_KEY).get(document).unwrap_or_default();
         let mut volumes = replicated_volume_names(document);
         volumes.retain(|name| {
-            let saved_at = serde_json::from_value::<Timestamp>(one_off[name].clone());
+            let saved_at = serde_json::from_value::<Timestamp>(one_off["volumes"][name].clone());
             !saved_at.is_ok_and(|at| now.since(at) <= MAX_MANUAL_BACKUP_AGE)
         });
         let (result, message) = match times.max().map(|at: Timestamp| now.since(at)) {
@@ -467,9 +467,9 @@ impl<'a> Checker<'a> {
             );
         }
 
-        let keys = document[RECOVERY_KEYS_SECTION].as_object().filter(|keys| !keys.is_empty());
-        let saved = document[RECOVERY_SAVED_SECTION].as_str();
-        let is_saved = keys.zip(saved).is_some_and(|(keys, saved)| keys.contains_key(saved));
+        let keys = fields::recovery_keys().keys(document);
+        let saved = fields::saved_recovery_key().get(document);
+        let is_saved = saved.is_some_and(|saved| keys.contains(&saved));
         let result = if is_saved { Verdict::Ok } else { Verdict::Warning };
         let message = "nobody has confirmed a copy of the recovery key, which is needed to restore any backup";
         let finding = self.add(result, Check::RecoveryKey, None, message);

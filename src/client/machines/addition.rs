@@ -37,7 +37,7 @@ use raptor_sys::wait::announce_if_slow;
 use serde_json::json;
 
 use crate::configuration::pending_edits::effective_config;
-use crate::configuration::{DOCUMENT_KEY, initial_settings, trust};
+use crate::configuration::{initial_settings, trust};
 use crate::connect::agent::{self, Connection};
 use crate::connect::contexts::read_contexts;
 use crate::connect::endpoint::{Endpoint, SshEndpoint};
@@ -88,7 +88,7 @@ impl Addition {
         // An edit that the operator has not applied must not rent a machine.
         if let Some(document) = &addition.snapshot.document
             && addition.snapshot.connection.is_some()
-            && document[DOCUMENT_KEY].get("default_compute_type").is_none()
+            && document.config().get("default_compute_type").is_none()
             && let Some(name) =
                 effective_config(session, document)?["default_compute_type"].as_str()
         {

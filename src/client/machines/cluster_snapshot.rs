@@ -6,20 +6,18 @@ use std::time::Duration;
 use raptor_machines::compute::{self, LOCAL_DRIVER, SecretLookup};
 use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home, LoadedConfig, Modules};
-use raptor_machines::executor::machine_records::machines;
 use raptor_machines::executor::{PendingCluster, batch};
 use raptor_machines::recovery_key;
 use raptor_machines::ssh::{KnownHosts, SshTarget, openssh};
 use raptor_model::{
-    ClusterId, Labels, Lifecycle, Machine, MachineAccess, MachineRecord, MachineRecords, Member,
-    Name, NodeId, Plan, PlanAction, RequestId, Role, SshDestination, Status, Timestamp,
+    ClusterId, ClusterRecords, Labels, Lifecycle, Machine, MachineAccess, MachineRecord,
+    MachineRecords, Member, Name, NodeId, Plan, PlanAction, RequestId, Role, SshDestination,
+    Status, Timestamp,
 };
 use raptor_planner::fields;
 use raptor_planner::machines::{ClusterState, DirectCheckResult, KnownMember, is_existing_host};
-use raptor_planner::services::deploy::{all_app_records, deployed_app_records};
 use raptor_planner::services::volumes::{AppVolume, app_volumes, describe_data_by_member};
 use raptor_sys::clock::wall_clock;
-use serde_json::Value;
 
 use crate::configuration::{self, trust};
 use crate::connect::agent::{self, Connection};
@@ -47,7 +45,7 @@ pub struct ClusterSnapshot {
     /// The machines, members and data, as the planner takes them.
     pub state: ClusterState,
     /// The cluster's document, if one was read from a member or assumed for a restore.
-    pub document: Option<Value>,
+    pub document: Option<ClusterRecords>,
 }
 
 impl ClusterSnapshot {
@@ -58,7 +56,7 @@ impl ClusterSnapshot {
     pub(crate) async fn fetch(
         session: &Session,
         connection: Connection,
-        is_used: fn(&Value, &Setting) -> bool,
+        is_used: fn(&ClusterRecords, &Setting) -> bool,
     ) -> Result<Self, CommandError> {
         let document = connection.client.document().await?;
         let LoadedConfig { config, modules, .. } =
@@ -78,7 +76,7 @@ impl ClusterSnapshot {
                 machines: trust::trusted_machine_records(session, &document),
                 members: members.iter().map(|member| known_member(member, now)).collect(),
                 executor: Some(connection.status.node),
-                data: describe_data_by_member(&all_app_records(&document), &machines(&document)),
+                data: describe_data_by_member(&document.all_apps(), &document.machines()),
             },
             document: Some(document),
             connection: Some(connection),
@@ -88,7 +86,7 @@ impl ClusterSnapshot {
     /// Returns a note about the Docker volumes of `local` members, if there are any. They outlive
     /// their members, because the engine belongs to the host.
     pub(crate) fn kept_local_volumes_note(&self) -> Option<String> {
-        self.kept_note_for(app_volumes(&deployed_app_records(self.document.as_ref()?)))
+        self.kept_note_for(app_volumes(&self.document.as_ref()?.deployed_apps()))
     }
 
     fn kept_note_for(&self, volumes: Vec<AppVolume>) -> Option<String> {
@@ -222,7 +220,8 @@ impl ClusterSnapshot {
         let document = connection.client.document().await?;
         let members = connection.client.members().await?;
         let rules = configuration::load_trusted(session, Some(&document))?.config.rules;
-        Ok(machines(&document)
+        Ok(document
+            .machines()
             .keys()
             .any(|request_id| !self.state.machines.contains_key(request_id))
             || members.iter().any(|member| !self.state.members.contains_key(&member.id))

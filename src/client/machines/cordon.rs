@@ -45,7 +45,7 @@ impl Cordon {
             return None;
         }
 
-        let drained = &known.document.as_ref()?[DRAINED_MEMBERS_SECTION];
+        let drained = &known.document.as_ref()?.raw()[DRAINED_MEMBERS_SECTION];
         nodes.retain(|node| drained.get(node.to_string()).is_none());
         if nodes.is_empty() {
             return None;

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use futures_util::{StreamExt as _, stream};
 use raptor_api::ApiClient;
 use raptor_machines::compute::Driver;
-use raptor_machines::executor::machine_records::{machines, tombstones};
 use raptor_machines::executor::may_have_data;
 use raptor_model::sections::{MACHINES_SECTION, TOMBSTONES_SECTION};
 use raptor_model::{Name, Plan, PlanAction, RequestId};
@@ -73,8 +72,8 @@ impl DiskChecks {
             return Ok(Vec::new());
         }
         let document = client.sections(&[MACHINES_SECTION, TOMBSTONES_SECTION]).await?;
-        let records = machines(&document);
-        let destroyed = tombstones(&document);
+        let records = document.machines();
+        let destroyed = document.tombstones();
         let members = client.members().await?;
         let statuses = members.iter().map(|member| (member.id, member.status)).collect();
 

@@ -13,7 +13,6 @@ use raptor_model::display::printable;
 use raptor_model::snapshot::SnapshotKind;
 use raptor_model::timeouts::WRITE_ARRIVAL_TIMEOUT;
 use raptor_model::{Name, Status};
-use raptor_planner::services::deploy::deployed_app_records;
 use raptor_planner::services::evacuation::{
     EvacuationPlan, HistoryCopy, Loss, OrphanedApp, find_orphaned_volumes,
 };
@@ -358,7 +357,7 @@ async fn wait_until_move_is_recorded(
 ) -> Result<(), CommandError> {
     let deadline = Instant::now() + WRITE_ARRIVAL_TIMEOUT;
     while Instant::now() < deadline {
-        let apps = deployed_app_records(&client.app_sections().await?);
+        let apps = client.app_sections().await?.deployed_apps();
         if apps
             .get(&moved.plan.app)
             .is_none_or(|record| moved.plan.current_volumes(record).is_none())
@@ -375,7 +374,7 @@ async fn wait_until_move_is_recorded(
 /// # Errors
 /// Fails if that member does not respond.
 pub(crate) async fn orphaned_volumes(client: &ApiClient) -> Result<Vec<OrphanedApp>, CommandError> {
-    let apps = deployed_app_records(&client.app_sections().await?);
+    let apps = client.app_sections().await?.deployed_apps();
     let members = client.members().await?;
     Ok(find_orphaned_volumes(&apps, &[], |node| members.iter().all(|member| member.id != node)))
 }

@@ -17,8 +17,8 @@ use raptor_machines::executor::{
     MachineOutcome, MachineToAdd, PendingCluster, destroy_instance, driver_settings,
 };
 use raptor_machines::recovery_key;
-use raptor_model::sections::SECRETS_SECTION;
 use raptor_model::{MachineAccess, MachineRecord, Name, RequestId, Timestamp};
+use raptor_planner::fields;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::{create_directory, write_atomic};
 use serde::{Deserialize, Serialize};
@@ -71,7 +71,7 @@ pub(crate) fn check_ttl_enforceable(
     let setting = |key: &str| entry.parameters.get(key).and_then(Value::as_str);
     let secret = setting("token_secret").zip(known.document.as_ref());
     let is_shared =
-        secret.is_some_and(|(secret, document)| document[SECRETS_SECTION].get(secret).is_some());
+        secret.is_some_and(|(secret, document)| fields::secret(secret).exists(document));
     // Local members use the plug-ins and files of this home.
     let is_helper = |record: &MachineRecord| {
         matches!(&record.access, Some(MachineAccess::Local { home }) if home.starts_with(&session.home))

@@ -9,7 +9,6 @@ use futures_util::future::join_all;
 use raptor_api::request::GetFleetPlan;
 use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::config::Config;
-use raptor_machines::executor::machine_records::tombstones;
 use raptor_machines::needs::modules_of;
 use raptor_model::pool::POOL_COMPUTE_TYPE;
 use raptor_model::sections::TOMBSTONES_SECTION;
@@ -248,7 +247,7 @@ async fn add_rule(
     KeepPlan { name, rule, .. }: &KeepPlan,
     show: impl Fn(&str),
 ) -> Result<(), CommandError> {
-    let earlier = tombstones(&client.sections(&[TOMBSTONES_SECTION]).await?);
+    let earlier = client.sections(&[TOMBSTONES_SECTION]).await?.tombstones();
     let mut value = json!(rule);
     // In the configuration, null deletes a key.
     if let Value::Object(fields) = &mut value {
@@ -275,7 +274,7 @@ async fn add_rule(
             since = Instant::now();
         }
 
-        let failure = tombstones(&client.sections(&[TOMBSTONES_SECTION]).await?).into_iter().find(
+        let failure = client.sections(&[TOMBSTONES_SECTION]).await?.tombstones().into_iter().find(
             |(id, gone)| {
                 gone.failed && gone.rule.as_ref() == Some(name) && !earlier.contains_key(id)
             },

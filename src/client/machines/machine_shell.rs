@@ -11,7 +11,7 @@ use raptor_api::error::format_error_chain;
 use raptor_machines::config::Home;
 use raptor_machines::ssh::shell::quote;
 use raptor_machines::ssh::{Command, Host, HostError, InstallPaths, LocalHost};
-use raptor_model::{MachineAccess, Member, RequestId, Status};
+use raptor_model::{ClusterRecords, MachineAccess, Member, RequestId, Status};
 use raptor_planner::machines::is_existing_host;
 use serde_json::Value;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
@@ -80,7 +80,7 @@ pub struct Targets {
     /// The connection to an agent, or the error from connecting.
     pub connection: Result<Connection, CommandError>,
     /// The cluster's document, if it could be read.
-    pub document: Option<Value>,
+    pub document: Option<ClusterRecords>,
     /// Every known machine.
     pub all: Vec<Target>,
     /// Whether this home directory keeps logins for the cluster. The home directory of a member
@@ -104,7 +104,8 @@ impl Targets {
         };
         match search.await {
             Ok((document, members, connection)) => {
-                let known = document.as_ref().unwrap_or(&Value::Null);
+                let nothing = ClusterRecords::default();
+                let known = document.as_ref().unwrap_or(&nothing);
                 let context = contexts.contexts.get(&connection.status.cluster);
                 let mut all = member_targets(session, &connection, members, known);
                 for endpoint in all.iter_mut().filter_map(|target| target.endpoint.as_mut()) {
@@ -153,7 +154,7 @@ fn member_targets(
     session: &Session,
     connection: &Connection,
     members: Vec<Member>,
-    document: &Value,
+    document: &ClusterRecords,
 ) -> Vec<Target> {
     let records = trust::trusted_machine_records(session, document);
     let target = |member: Member| {
@@ -211,7 +212,7 @@ impl Target {
         member: &Member,
     ) -> Self {
         // Without the document, the target has no login, which its caller reports.
-        let document = connection.client.document().await.unwrap_or(Value::Null);
+        let document = connection.client.document().await.unwrap_or(ClusterRecords::default());
         let mut targets = member_targets(session, connection, vec![member.clone()], &document);
         let mut target = targets.pop().unwrap_or_default();
         if let Some(endpoint) = &mut target.endpoint

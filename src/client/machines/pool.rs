@@ -15,7 +15,6 @@ use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::compute::pool::keyring::public_key;
 use raptor_machines::compute::pool::{PoolDriver, spare_hosts};
 use raptor_machines::config::Config;
-use raptor_machines::executor::machine_records::machines;
 use raptor_machines::ssh::resolved_destination;
 use raptor_model::pool::{
     NO_WORKERS_MESSAGE, POOL_COMPUTE_TYPE, SpareHosts, SpareState, machine_on, spare_host_name,
@@ -23,8 +22,8 @@ use raptor_model::pool::{
 use raptor_model::secret::POOL_SSH_KEY_SECRET;
 use raptor_model::sections::{CONFIG_SECTION, MACHINES_SECTION, MEMBERS_SECTION, SECRETS_SECTION};
 use raptor_model::{
-    ClusterId, EventKind, FieldChange, FieldPath, MachineAccess, MachineRecord, MachineRecords,
-    NodeId, Purpose,
+    ClusterId, ClusterRecords, EventKind, FieldChange, FieldPath, MachineAccess, MachineRecord,
+    MachineRecords, NodeId, Purpose,
 };
 use raptor_planner::fields;
 use raptor_planner::fields::settings;
@@ -50,7 +49,7 @@ pub struct Pool<'g> {
     /// The current key as a line of `authorized_keys`. This is `None` before the pool's first use.
     pub public_key: Option<String>,
     machines: MachineRecords,
-    document: Value,
+    document: ClusterRecords,
 }
 
 /// Returns the path of the spare host `name` in the configuration.
@@ -78,7 +77,7 @@ impl<'g> Pool<'g> {
             client: client.clone(),
             hosts,
             public_key: public_key(&document),
-            machines: machines(&document),
+            machines: document.machines(),
             document,
         })
     }
@@ -145,7 +144,7 @@ impl<'g> Pool<'g> {
             });
         }
         let document = self.client.sections(&[CONFIG_SECTION]).await?;
-        trust::trust_own_changes(self.session, &document[CONFIG_SECTION], &in_config)?;
+        trust::trust_own_changes(self.session, document.config(), &in_config)?;
 
         let changes = in_config.iter().map(fields::config_change).collect();
         let request = WriteRequest { note: event.to_owned(), changes };
@@ -303,7 +302,7 @@ pub(crate) async fn remove_all_keys(
     session: &Session,
     driver: &PoolDriver,
     cluster: ClusterId,
-    document: &Value,
+    document: &ClusterRecords,
 ) {
     let listed =
         fields::setting(&settings::spare_hosts()).json(document).and_then(Value::as_object);
@@ -323,7 +322,10 @@ pub(crate) async fn remove_all_keys(
 /// Returns the document `backup` with the spare hosts of the `running` cluster, and without the
 /// backup's SSH key for them. An older list of hosts would lift quarantines, and the hosts no
 /// longer accept an older key.
-pub(crate) fn with_current_pool(backup: &Value, running: &Value) -> Value {
+pub(crate) fn with_current_pool(
+    backup: &ClusterRecords,
+    running: &ClusterRecords,
+) -> ClusterRecords {
     let pool = fields::setting(&settings::compute_type(POOL_COMPUTE_TYPE));
     let hosts = match pool.json(running) {
         Some(value) => pool.set(value),
@@ -334,17 +336,18 @@ pub(crate) fn with_current_pool(backup: &Value, running: &Value) -> Value {
     let mut document = backup.clone();
     for change in [hosts, key] {
         // This fails only for a section that is no object, and so has no pool.
-        let _ = change.apply(&mut document);
+        let _ = change.apply(document.raw_mut());
     }
     document
 }
 
 /// Returns `backup` with all its spare hosts quarantined. One of them may have been stolen since
 /// the backup was made, and it would still accept the backup's key.
-pub(crate) fn with_quarantined_pool(session: &Session, backup: &Value) -> Value {
+pub(crate) fn with_quarantined_pool(session: &Session, backup: &ClusterRecords) -> ClusterRecords {
     let mut document = backup.clone();
-    let hosts =
-        document.pointer_mut(&format!("/{CONFIG_SECTION}/compute_types/{POOL_COMPUTE_TYPE}/hosts"));
+    let hosts = document
+        .raw_mut()
+        .pointer_mut(&format!("/{CONFIG_SECTION}/compute_types/{POOL_COMPUTE_TYPE}/hosts"));
     for (name, host) in hosts.and_then(Value::as_object_mut).into_iter().flatten() {
         if let Some(fields) = host.as_object_mut() {
             fields.insert("quarantined".to_owned(), json!(true));

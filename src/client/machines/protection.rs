@@ -7,7 +7,6 @@ use raptor_api::snapshots::{GetHosts, ListSnapshots, PlanEvacuation, TakeSnapsho
 use raptor_model::display::{abridged_list, printable};
 use raptor_model::snapshot::{SnapshotKind, VolumeProtectionStatus};
 use raptor_model::{NodeId, Purpose, Status, Timestamp};
-use raptor_planner::services::deploy::deployed_app_records;
 use raptor_planner::services::replication::{MissingCopy, missing_copies, unprotected_snapshots};
 use raptor_planner::services::volumes::app_volumes;
 use raptor_sys::wait::announce_if_slow;
@@ -67,7 +66,7 @@ async fn find_missing_copies(
     client: &ApiClient,
     removal: &PlanEvacuation,
 ) -> Result<Vec<MissingCopy>, CommandError> {
-    let apps = deployed_app_records(&client.app_sections().await?);
+    let apps = client.app_sections().await?.deployed_apps();
     let hosts = client.call(&GetHosts).await?;
     let mut leaving: BTreeSet<NodeId> = removal.leaving.keys().copied().collect();
     for host in &removal.destroyed {
@@ -121,7 +120,7 @@ pub async fn warn_of_unprotected_snapshots(
         }
     };
 
-    for mut volume in app_volumes(&deployed_app_records(&document)) {
+    for mut volume in app_volumes(&document.deployed_apps()) {
         volume.node = moved_to.or(volume.node);
 
         // The owner hands its snapshots over to its next standby, which prefers another host.

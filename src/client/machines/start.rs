@@ -12,7 +12,6 @@ use raptor_api::{ApiClient, ClientError};
 use raptor_machines::compute::{self, ComputeError, Driver, SecretLookup, local};
 use raptor_machines::config::{Home, LoadedConfig};
 use raptor_machines::executor::create;
-use raptor_machines::executor::machine_records::machines;
 use raptor_machines::initialise;
 use raptor_machines::provision::service::restart_script;
 use raptor_machines::ssh::{HostError, InstallPaths, Script};
@@ -394,7 +393,7 @@ async fn stopped_machines(
             .await?;
         // Include members that still count as alive, because the others notice a stop only after
         // some seconds.
-        let mut wanted = machines(&current);
+        let mut wanted = current.machines();
         wanted.retain(|_, record| {
             record.lifecycle.pending_removal().is_none() && record.node.is_some()
         });

@@ -7,26 +7,22 @@
 
 use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::config::Home;
-use raptor_model::sections::BACKUPS_SECTION;
-use raptor_model::{ClusterId, MachineRecord};
+use raptor_model::{ClusterId, ClusterRecords, MachineRecord};
 use raptor_planner::fields;
 use raptor_planner::machines::ClusterState;
-use serde_json::Value;
 
 use crate::error::CommandError;
 use crate::session::Session;
 
 /// Returns whether the cluster has the throwaway mark, no backups or backup targets, and only
 /// machines that expire.
-pub(crate) fn is_throwaway(document: &Value, world: &ClusterState) -> bool {
+pub(crate) fn is_throwaway(document: &ClusterRecords, world: &ClusterState) -> bool {
     let expires = |record: &MachineRecord| record.lifecycle.expires_at.is_some();
     let has_record = |node| world.machines.values().any(|record| record.node == Some(node));
-    let has_any = |pointer: &str| {
-        document.pointer(pointer).and_then(Value::as_object).is_some_and(|all| !all.is_empty())
-    };
+    let targets = document.config()["backup"]["targets"].as_object();
     fields::throwaway_cluster_flag().exists(document)
-        && !has_any(&format!("/{BACKUPS_SECTION}"))
-        && !has_any("/config/backup/targets")
+        && fields::last_backups().keys(document).is_empty()
+        && targets.is_none_or(serde_json::Map::is_empty)
         && world.machines.values().all(expires)
         && world.members.keys().copied().all(has_record)
 }
@@ -36,7 +32,7 @@ pub(crate) fn is_throwaway(document: &Value, world: &ClusterState) -> bool {
 pub(crate) async fn remove_throwaway_mark(
     session: &Session,
     client: &ApiClient,
-    document: &Value,
+    document: &ClusterRecords,
     cluster: ClusterId,
 ) -> Result<(), CommandError> {
     if fields::throwaway_cluster_flag().exists(document) {
@@ -63,7 +59,7 @@ pub(crate) fn print_recovery_key_path(session: &Session, cluster: ClusterId) {
 #[cfg(test)]
 mod tests {
     use raptor_model::RequestId;
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 

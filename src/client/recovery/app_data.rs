@@ -2,10 +2,10 @@
 
 use raptor_api::snapshots::ListBackedUpSnapshots;
 use raptor_api::{AgentError, ApiClient, ClientError};
+use raptor_model::ClusterRecords;
 use raptor_model::display::printable;
 use raptor_store::backup::BackupLocation;
 use raptor_sys::wait::announce_if_slow;
-use serde_json::Value;
 
 use crate::confirm::Consent;
 use crate::connect::agent::Connection;
@@ -25,7 +25,7 @@ const RETRY_HINT: &str = "run the same command again to continue the restore";
 pub(super) async fn recover_apps(
     session: &Session,
     connection: &Connection,
-    document: &Value,
+    document: &ClusterRecords,
     named: &BackupLocation,
     interrupt: &Interrupt,
 ) -> Result<VolumeRecoveryReport, CommandError> {
@@ -59,7 +59,7 @@ pub(super) async fn recover_apps(
 async fn choose_target(
     session: &Session,
     connection: &Connection,
-    document: &Value,
+    document: &ClusterRecords,
     named: &BackupLocation,
     relayed: String,
 ) -> Result<Option<String>, CommandError> {
@@ -88,7 +88,7 @@ pub(super) async fn has_volumes(client: &ApiClient, target: &str) -> Result<bool
 /// Returns the outcome of a restore from a place that has only the configuration.
 fn report_without_data(
     session: &Session,
-    document: &Value,
+    document: &ClusterRecords,
     named: &BackupLocation,
 ) -> VolumeRecoveryReport {
     let mut report = VolumeRecoveryReport::default();

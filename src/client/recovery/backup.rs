@@ -10,7 +10,7 @@ use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home, identity_file};
 use raptor_machines::{backups, recovery_key};
-use raptor_model::FieldChange;
+use raptor_model::{ClusterRecords, FieldChange};
 use raptor_planner::fields;
 use raptor_store::backup::{BackupLocation, BackupTargetAccess, Credentials, backend, catalog};
 use raptor_store::secrets::{BACKUP_MAC_KEY_SECRET, BackupMacKey};
@@ -152,7 +152,7 @@ pub async fn plan_backup(
 /// archive. `archives` has the outcome for each target, in the same order.
 async fn relay_volumes(
     connection: &Connection,
-    document: &Value,
+    document: &ClusterRecords,
     targets: &[BackupLocation],
     archives: &[BackupOutcome],
 ) -> Vec<VolumeBackup> {
@@ -219,7 +219,7 @@ impl Serialize for BackupReport {
 
 /// Records the time of this backup for `raptor doctor`, and makes the members retry their failed
 /// backups at once. The backup is valid even if this fails.
-async fn record_backup(session: &Session, client: &ApiClient, document: &Value) {
+async fn record_backup(session: &Session, client: &ApiClient, document: &ClusterRecords) {
     let mut changes = vec![record_change("at", json!(wall_clock()))];
 
     // A target that works from this host may still fail on the members, so only their own attempt
@@ -250,7 +250,7 @@ async fn write_record(session: &Session, client: &ApiClient, changes: Vec<FieldC
 pub(crate) async fn write_backup_and_prune(
     session: &Session,
     status: &AgentStatus,
-    document: &Value,
+    document: &ClusterRecords,
     secrets: &SecretLookup,
     targets: &[BackupLocation],
     keep: u32,

@@ -8,8 +8,8 @@ use raptor_model::secret::INTERNAL_SECRETS;
 use raptor_model::sections::{
     APPS_SECTION, CONFIG_SECTION, MEMBERS_SECTION, SECRETS_SECTION, VOLUME_HISTORIES_SECTION,
 };
-use raptor_model::{AppIntent, AppRecord, FieldPath, SecretRecord};
-use raptor_planner::services::deploy::deployed_app_records;
+use raptor_model::{AppIntent, AppRecord, ClusterRecords, FieldPath, SecretRecord};
+use raptor_planner::fields;
 use raptor_store::backup::backend;
 use serde_json::{Map, Value, json};
 
@@ -31,16 +31,16 @@ const SAFETY_BACKUPS_KEPT: u32 = 10;
 /// A key or a secret may have been replaced because it was stolen, so the running cluster keeps all
 /// of them. It only regains the secrets of users and apps that it has lost. The sections to restore
 /// are listed, so that a new section with keys is left out by default.
-pub(super) fn restorable_part(saved: &Value, running: &Value) -> Value {
+pub(super) fn restorable_part(saved: &ClusterRecords, running: &ClusterRecords) -> ClusterRecords {
     let saved = with_current_pool(saved, running);
-    let section = |key: &str| saved.get(key).cloned().unwrap_or_else(|| json!({}));
+    let section = |key: &str| saved.raw().get(key).cloned().unwrap_or_else(|| json!({}));
 
     let mut lost_secrets = Map::new();
-    for (name, value) in saved[SECRETS_SECTION].as_object().into_iter().flatten() {
+    for (name, value) in saved.raw()[SECRETS_SECTION].as_object().into_iter().flatten() {
         let record = serde_json::from_value::<SecretRecord>(value.clone());
         let is_own_key = INTERNAL_SECRETS.contains(&name.as_str())
             || record.is_ok_and(|record| record.is_managed(name));
-        if !is_own_key && running[SECRETS_SECTION].get(name).is_none() {
+        if !is_own_key && !fields::secret(name).exists(running) {
             lost_secrets.insert(name.clone(), value.clone());
         }
     }
@@ -53,18 +53,22 @@ pub(super) fn restorable_part(saved: &Value, running: &Value) -> Value {
         // The members are not restored. They only name the former holders of a secret.
         MEMBERS_SECTION: section(MEMBERS_SECTION),
     })
+    .into()
 }
 
 /// Describes how the `restored` part of a backup changes the `running` document, with one line for
 /// each app, setting and secret. The values are left out, because they may be sensitive.
-pub(super) fn describe_differences(restored: &Value, running: &Value) -> Vec<String> {
+pub(super) fn describe_differences(
+    restored: &ClusterRecords,
+    running: &ClusterRecords,
+) -> Vec<String> {
     let mut lines = Vec::new();
 
     let wishes = |record: &AppRecord| {
         (AppIntent { commanded_at: None, ..record.intent.clone() }, record.scale.clone())
     };
-    let old_apps = deployed_app_records(running);
-    let new_apps = deployed_app_records(restored);
+    let old_apps = running.deployed_apps();
+    let new_apps = restored.deployed_apps();
     for app in old_apps.keys().chain(new_apps.keys()).collect::<BTreeSet<_>>() {
         match (old_apps.get(app), new_apps.get(app)) {
             (Some(_), None) => lines.push(format!("- app {app}")),
@@ -79,9 +83,9 @@ pub(super) fn describe_differences(restored: &Value, running: &Value) -> Vec<Str
     }
 
     let root = FieldPath::root();
-    describe_settings(&root, &running[CONFIG_SECTION], &restored[CONFIG_SECTION], &mut lines);
+    describe_settings(&root, running.config(), restored.config(), &mut lines);
 
-    for name in restored[SECRETS_SECTION].as_object().into_iter().flat_map(Map::keys) {
+    for name in restored.raw()[SECRETS_SECTION].as_object().into_iter().flat_map(Map::keys) {
         lines.push(format!("+ secret {name}"));
     }
     lines

@@ -5,13 +5,12 @@ use std::collections::BTreeSet;
 
 use raptor_api::request::ListImages;
 use raptor_api::{ApiClient, AppImage};
-use raptor_model::AppRecord;
+use raptor_model::{AppRecord, ClusterRecords};
 use raptor_planner::services::app_files::never_pulled_images;
-use raptor_planner::services::deploy::{all_app_records, deployed_app_records, running_spec};
+use raptor_planner::services::deploy::running_spec;
 use raptor_planner::services::replication::is_kept_with_copies;
 use raptor_planner::services::volumes::{AppVolume, app_data_locations};
 use raptor_store::backup::BackupLocation;
-use serde_json::Value;
 
 use crate::apps::removal::plan_removal;
 use crate::apps::reversion::Reversion;
@@ -31,12 +30,12 @@ use crate::volumes::relay::{Relay, RelayAccess};
 pub(super) async fn reversions(
     session: &Session,
     client: &ApiClient,
-    saved: &Value,
-    running: &Value,
+    saved: &ClusterRecords,
+    running: &ClusterRecords,
 ) -> Vec<Reversion> {
-    let running = deployed_app_records(running);
+    let running = running.deployed_apps();
     let mut reversions = Vec::new();
-    for (app, restored) in deployed_app_records(saved) {
+    for (app, restored) in saved.deployed_apps() {
         let Some(record) = running.get(&app) else { continue };
         // The backup may have been made during a deploy, which then continues.
         let mut specs = Vec::from_iter(running_spec(&restored));
@@ -56,7 +55,7 @@ pub(super) async fn reversions(
 async fn save_current_data(
     session: &Session,
     client: &ApiClient,
-    saved: &Value,
+    saved: &ClusterRecords,
     interrupt: &Interrupt,
 ) -> Result<(), CommandError> {
     let running = client.app_sections().await?;
@@ -64,8 +63,8 @@ async fn save_current_data(
         reversion.save_data(session, client, interrupt).await?;
     }
 
-    let restored = deployed_app_records(saved);
-    for (app, record) in deployed_app_records(&running) {
+    let restored = saved.deployed_apps();
+    for (app, record) in running.deployed_apps() {
         if !restored.contains_key(&app) && !app_data_locations(&app, &record).is_empty() {
             let removal = plan_removal(session, client.clone(), app, false, interrupt.clone());
             removal.await?.perform.await?;
@@ -84,7 +83,7 @@ async fn save_current_data(
 pub(super) async fn write_with_data(
     session: &Session,
     connection: &Connection,
-    saved: &Value,
+    saved: &ClusterRecords,
     location: &BackupLocation,
     write: impl Future<Output = Result<(), CommandError>>,
     interrupt: &Interrupt,
@@ -152,8 +151,8 @@ pub(super) async fn write_with_data(
 }
 
 /// Returns the kept volumes in `document` that have had snapshots.
-fn replicated_kept_volumes(document: &Value) -> Vec<AppVolume> {
-    let apps = all_app_records(document);
+fn replicated_kept_volumes(document: &ClusterRecords) -> Vec<AppVolume> {
+    let apps = document.all_apps();
     let mut volumes = all_kept_volumes(document);
     volumes.retain(|volume| is_kept_with_copies(&apps[&volume.app], &volume.name));
     volumes
@@ -162,9 +161,9 @@ fn replicated_kept_volumes(document: &Value) -> Vec<AppVolume> {
 /// Returns the names of those `saved` volumes that were deleted from `running` since.
 fn deleted_volumes(
     saved: impl IntoIterator<Item = AppVolume>,
-    running: &Value,
+    running: &ClusterRecords,
 ) -> BTreeSet<String> {
-    let apps = all_app_records(running);
+    let apps = running.all_apps();
     let mut deleted = BTreeSet::new();
     for volume in saved {
         let Some(record) = apps.get(&volume.app) else { continue };
@@ -179,7 +178,7 @@ fn deleted_volumes(
 
 /// Describes the images of the deployed apps that are in no registry, and that no member has.
 async fn missing_images(client: &ApiClient) -> Result<Vec<String>, CommandError> {
-    let own_images = never_pulled_images(&deployed_app_records(&client.app_sections().await?));
+    let own_images = never_pulled_images(&client.app_sections().await?.deployed_apps());
     if own_images.is_empty() {
         return Ok(Vec::new());
     }
@@ -207,8 +206,8 @@ fn describe_if_missing(image: &AppImage) -> Option<String> {
 }
 
 /// Returns the apps of `saved` whose project files the members of `running` no longer keep.
-fn apps_with_deleted_files(saved: &Value, running: &Value) -> Vec<String> {
-    let running = deployed_app_records(running);
+fn apps_with_deleted_files(saved: &ClusterRecords, running: &ClusterRecords) -> Vec<String> {
+    let running = running.deployed_apps();
     let specs = running.values().flat_map(|record| record.all_specs());
     let kept: BTreeSet<&String> = specs.filter_map(|spec| spec.manifest.as_ref()).collect();
     let lacks_files = |record: &AppRecord| {
@@ -216,7 +215,7 @@ fn apps_with_deleted_files(saved: &Value, running: &Value) -> Vec<String> {
         manifests.any(|manifest| !kept.contains(manifest))
     };
 
-    let mut apps = deployed_app_records(saved);
+    let mut apps = saved.deployed_apps();
     apps.retain(|_, record| lacks_files(record));
     apps.into_keys().collect()
 }

@@ -18,7 +18,6 @@ use raptor_model::sections::RESTORING_SECTION;
 use raptor_model::shell::quote_for_hint;
 use raptor_model::{ClusterId, Member, Name, Timestamp};
 use raptor_planner::fields;
-use raptor_planner::services::deploy::deployed_app_records;
 use raptor_store::backup::{
     Archive, ArchiveError, ArchiveHeader, BackupLocation, FoundArchive, backend, catalog,
 };
@@ -310,9 +309,8 @@ async fn find_unfinished(
         let has_data = replicated_volume_groups(&document)
             .iter()
             .any(|group| members.iter().any(|member| member.id == group.owner));
-        let backed_up = deployed_app_records(&backup.archive.content.document);
-        let has_new_apps =
-            deployed_app_records(&document).keys().any(|app| !backed_up.contains_key(app));
+        let backed_up = backup.archive.content.document.deployed_apps();
+        let has_new_apps = document.deployed_apps().keys().any(|app| !backed_up.contains_key(app));
         is_same_backup && !has_data && !has_new_apps
     };
     Ok(if can_continue { Some(unfinished) } else { None })
@@ -564,8 +562,7 @@ fn recovery_keys(
 fn summary(backup: &Backup) -> String {
     let Archive { head, content } = &backup.archive;
     let age = format_duration(wall_clock().since(head.created_at));
-    let maker = content.document.pointer(&format!("/members/{}/name", content.written_by));
-    let maker = maker.and_then(|name| name.as_str()?.parse::<Name>().ok());
+    let maker = fields::member(content.written_by).name().get(&content.document);
     let maker = maker.map_or_else(|| content.written_by.short(), |name| name.to_string());
     format!(
         "cluster {} ({}) from {}, made {age} ago by {maker} ({} updates)",

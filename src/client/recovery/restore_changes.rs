@@ -15,7 +15,9 @@ use raptor_model::sections::{
     MACHINES_SECTION, MEMBERS_SECTION, RESTORING_SECTION, SECRETS_SECTION, THROWAWAY_FLAG_SECTION,
     TICKETS_SECTION, TOMBSTONES_SECTION, UPGRADES_SECTION, VOLUME_HISTORIES_SECTION,
 };
-use raptor_model::{FieldChange, FieldPath, Name, NodeId, SecretExposure, SecretRecord, Timestamp};
+use raptor_model::{
+    ClusterRecords, FieldChange, FieldPath, Name, NodeId, SecretExposure, SecretRecord, Timestamp,
+};
 use raptor_planner::{fields, port_rules};
 use raptor_store::backup::AncestorClusters;
 use raptor_store::secrets::{AgeIdentity, AgeRecipient, Decryptor, SealError, seal_key};
@@ -38,8 +40,8 @@ pub struct UnfinishedRestore {
 
 impl UnfinishedRestore {
     /// Reads the marker from `document`. Returns `None` if the marker is missing or invalid.
-    pub fn from_document(document: &Value) -> Option<Self> {
-        serde_json::from_value(document.get(RESTORING_SECTION)?.clone()).ok()
+    pub fn from_document(document: &ClusterRecords) -> Option<Self> {
+        serde_json::from_value(fields::restore_in_progress().get(document)?).ok()
     }
 
     /// Returns the change that stores this marker in the document.
@@ -149,7 +151,7 @@ pub struct RestoreTarget {
 /// Fails if the random number generator fails. A secret that cannot be decrypted is not an error;
 /// it is listed in [`RestoreChanges::lost`].
 pub fn restore_changes(
-    document: &Value,
+    document: &ClusterRecords,
     key: &AgeIdentity,
     target: &RestoreTarget,
     now: Timestamp,
@@ -162,7 +164,8 @@ pub fn restore_changes(
 
     let mut lost = Vec::new();
     let mut set = |path: FieldPath, value: Value| changes.push(FieldChange::Set { path, value });
-    let section = |key: &str| document.get(key).and_then(Value::as_object).into_iter().flatten();
+    let section =
+        |key: &str| document.raw().get(key).and_then(Value::as_object).into_iter().flatten();
     if let Some(ancestors) = &target.ancestors {
         set(FieldPath::root().join(ANCESTOR_CLUSTERS_SECTION), json!(ancestors));
     }
@@ -196,14 +199,14 @@ pub fn restore_changes(
         }
     }
 
-    for (key, value) in document.as_object().into_iter().flatten() {
+    for (key, value) in document.raw().as_object().into_iter().flatten() {
         if !UNCOPIED_KEYS.contains(&key.as_str()) && key != VOLUME_HISTORIES_SECTION {
             set(FieldPath::root().join(key), value.clone());
         }
     }
 
     changes.push(FieldChange::Unset { path: FieldPath::root().join(CONFIG_SECTION) });
-    changes.extend(configuration_changes(document.get(CONFIG_SECTION)));
+    changes.extend(configuration_changes(document.config_layer()));
     Ok(RestoreChanges { batches: split_into_batches(changes), lost })
 }
 
@@ -242,7 +245,7 @@ fn configuration_changes(config: Option<&Value>) -> Vec<FieldChange> {
 /// the recovery keys. The other recipients are recorded as exposures, because they may still know
 /// the value.
 fn restore_secret(
-    document: &Value,
+    document: &ClusterRecords,
     value: &Value,
     key: &AgeIdentity,
     target: &RestoreTarget,
@@ -256,9 +259,8 @@ fn restore_secret(
     let seed = Zeroizing::new(clock::random_bytes()?);
 
     for recipient in current.keys.keys().filter(|recipient| !target.members.contains(recipient)) {
-        let name = document[MEMBERS_SECTION][recipient.to_string()]["name"].as_str();
-        let name =
-            name.map_or_else(|| Name::from_hostname(&recipient.short()), Name::from_hostname);
+        let name = fields::member(*recipient).name().get(document);
+        let name = name.unwrap_or_else(|| Name::from_hostname(&recipient.short()));
         let exposure = SecretExposure {
             name,
             value: id.clone(),
@@ -268,7 +270,7 @@ fn restore_secret(
         current.exposed.insert(*recipient, exposure);
     }
     for (recipient, exposure) in &mut current.exposed {
-        if document[MEMBERS_SECTION][recipient.to_string()]["stolen"] == true {
+        if fields::member(*recipient).stolen().is_true(document) {
             STOLEN_REASON.clone_into(&mut exposure.reason);
         }
     }

@@ -21,8 +21,8 @@ use raptor_machines::executor::{
 use raptor_machines::ssh::{Command, Host, InstallPaths, OpenSshHost, SshCause, SshTarget};
 use raptor_model::timeouts::DRIVER_LIST_TIMEOUT;
 use raptor_model::{
-    ClusterId, Machine, MachineAccess, MachineRecord, MachineRecords, MemberRecord, NoProgress,
-    NodeId, RequestId, SshDestination,
+    ClusterId, ClusterRecords, Machine, MachineAccess, MachineRecord, MachineRecords, MemberRecord,
+    NoProgress, NodeId, RequestId, SshDestination,
 };
 use raptor_planner::fields;
 use raptor_planner::fields::settings;
@@ -30,7 +30,6 @@ use raptor_planner::machines::is_existing_host;
 use raptor_store::backup::Archive;
 use raptor_store::secrets::{AgeIdentity, Decryptor, Vault};
 use raptor_sys::process::any_has_argument;
-use serde_json::Value;
 use tempfile::TempDir;
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
@@ -38,8 +37,8 @@ use tokio::time::timeout;
 
 use crate::configuration::{self, trust};
 use crate::error::CommandError;
+use crate::input_file;
 use crate::session::Session;
-use crate::{input_file, secrets};
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -92,7 +91,7 @@ pub async fn find(session: &Session, archive: &Archive, key: &AgeIdentity) -> Su
     });
 
     let vault = Arc::new(Vault::new(vec![Decryptor::Recovery(key.clone())]));
-    vault.replace(Arc::new(secrets::records(document)));
+    vault.replace(Arc::new(document.secrets()));
     let records = trust::trusted_machine_records(session, document);
     let secrets = secret_lookup(&vault);
     let listings = list_with_all_drivers(session, &config, &secrets, cluster).await;
@@ -214,10 +213,13 @@ fn check_local(name: &str, home: &Path, host: Option<&str>) -> SurvivorCheck {
 }
 
 /// Returns the members that have no machine record which says how to log in to them.
-fn members_without_access(document: &Value, records: &MachineRecords) -> Vec<MemberRecord> {
+fn members_without_access(
+    document: &ClusterRecords,
+    records: &MachineRecords,
+) -> Vec<MemberRecord> {
     let reached = records.values().filter(|record| record.access.is_some());
     let reached: BTreeSet<NodeId> = reached.filter_map(|machine| machine.node).collect();
-    let mut members = fields::members().entries(document);
+    let mut members = document.members();
     members.retain(|node, member| !member.evicted && !reached.contains(node));
     members.into_values().collect()
 }

@@ -14,7 +14,6 @@ use raptor_api::request::GetAuthorship;
 use raptor_machines::cluster_key;
 use raptor_machines::config::Home;
 use raptor_machines::executor::login_keys::{USER_OWNER_PREFIX, revocation_changes};
-use raptor_machines::executor::machine_records::machines;
 use raptor_machines::executor::spawned_key_file;
 use raptor_model::display::format_duration;
 use raptor_model::pool::POOL_COMPUTE_TYPE;
@@ -27,16 +26,15 @@ use raptor_model::sections::{
     TICKETS_SECTION,
 };
 use raptor_model::{
-    EventKind, FieldChange, FieldPath, MemberRecord, Name, NodeId, Purpose, SecretExposure,
-    SecretRecords, Timestamp,
+    ClusterRecords, EventKind, FieldChange, FieldPath, MemberRecord, Name, NodeId, Purpose,
+    SecretExposure, SecretRecords, Timestamp,
 };
 use raptor_planner::fields;
-use raptor_planner::services::deploy::all_app_records;
 use raptor_planner::services::volumes::describe_data_by_member;
 use raptor_store::document::{AuthoredChange, Authorship};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::configuration::trust;
 use crate::confirm::ask_yes_no;
@@ -52,7 +50,7 @@ use crate::session::Session;
 pub(crate) struct Lockout<'g> {
     session: &'g Session,
     connection: Connection,
-    document: Value,
+    document: ClusterRecords,
     /// Which member wrote each part of `document`.
     authorship: Authorship,
     /// The id of the member that the operator has reported stolen.
@@ -96,12 +94,15 @@ pub struct LockedOut {
 ///
 /// A thief can damage or remove a record to hide a key. Such a member gets a placeholder record,
 /// and counts as a full member.
-fn admitted_members(document: &Value, authorship: &Authorship) -> BTreeMap<NodeId, MemberRecord> {
+fn admitted_members(
+    document: &ClusterRecords,
+    authorship: &Authorship,
+) -> BTreeMap<NodeId, MemberRecord> {
     let recorded = fields::members().keys(document).into_iter();
     let nodes: BTreeSet<NodeId> =
         recorded.chain(authorship.changes.iter().map(|change| change.author)).collect();
     let read = |node: NodeId| {
-        let record = &document[MEMBERS_SECTION][node.to_string()];
+        let record = &document.raw()[MEMBERS_SECTION][node.to_string()];
         let name = Name::from_hostname(record["name"].as_str().unwrap_or(&node.short()));
         let placeholder = json!({"name": name, "added_at": wall_clock()});
         let record =
@@ -155,7 +156,7 @@ fn find_member(
 /// Reads the document, and which member wrote each part of it.
 async fn read_state(
     Connection { client, .. }: &Connection,
-) -> Result<(Value, Authorship), CommandError> {
+) -> Result<(ClusterRecords, Authorship), CommandError> {
     Ok((client.document().await?, client.call(&GetAuthorship).await?))
 }
 
@@ -236,7 +237,7 @@ impl<'g> Lockout<'g> {
     /// Describes the service data that is stored on the stolen member.
     pub fn describe_stolen_data(&self) -> Vec<String> {
         let mut data =
-            describe_data_by_member(&all_app_records(&self.document), &machines(&self.document));
+            describe_data_by_member(&self.document.all_apps(), &self.document.machines());
         data.remove(&self.node).into_iter().collect()
     }
 
@@ -274,8 +275,8 @@ impl<'g> Lockout<'g> {
         }
 
         // A write to a setting that this host does not trust could let the thief back in.
-        let untrusted = trust::untrusted_settings(self.session, &self.document[CONFIG_SECTION])
-            .unwrap_or_default();
+        let untrusted =
+            trust::untrusted_settings(self.session, self.document.config()).unwrap_or_default();
         for finding in &mut findings {
             let Ok(record) = finding.path.parse::<FieldPath>() else { continue };
             let mut paths = untrusted
@@ -294,9 +295,8 @@ impl<'g> Lockout<'g> {
     /// destroy the cluster.
     pub(crate) fn has_legitimate_writes(&self) -> bool {
         let status = &self.connection.status;
-        let stolen = json!(self.node);
-        let admitter = &self.document[MEMBERS_SECTION][status.node.to_string()]["added_by"];
-        self.since.is_none() && (status.genesis.founder == self.node || *admitter == stolen)
+        let admitter = fields::member(status.node).added_by().get(&self.document);
+        self.since.is_none() && (status.genesis.founder == self.node || admitter == Some(self.node))
     }
 
     /// Evicts the stolen member, removes the writes that the operator agrees to remove, and
@@ -420,7 +420,7 @@ impl<'g> Lockout<'g> {
         let stolen = admitted_members(&self.document, &self.authorship)
             .into_iter()
             .filter(|(_, member)| member.stolen);
-        let mut records = secrets::records(&self.document);
+        let mut records = self.document.secrets();
         mark_stolen(&mut records, &stolen.map(|(node, member)| (node, member.name)).collect());
         records
     }
@@ -445,10 +445,9 @@ impl<'g> Lockout<'g> {
                 || written.iter().any(|path| path.iter().zip(keys).all(|(key, other)| key == other))
         };
 
-        let entries = |section| self.document[section].as_object().cloned().unwrap_or_default();
-        let tickets = entries(TICKETS_SECTION);
-        let keys = entries(SSH_KEYS_SECTION);
-        let tickets = tickets.keys().filter(|id| is_compromised(&[TICKETS_SECTION, id]));
+        let tickets = fields::tickets().keys(&self.document);
+        let keys = self.document.raw()[SSH_KEYS_SECTION].as_object().cloned().unwrap_or_default();
+        let tickets = tickets.iter().filter(|id| is_compromised(&[TICKETS_SECTION, id]));
         let mut changes: Vec<_> = tickets.map(|id| fields::ticket(id).unset()).collect();
         if !changes.is_empty() {
             report.replaced.push("all tickets".to_owned());
@@ -502,7 +501,7 @@ impl<'g> Lockout<'g> {
             // Remove the secret first, because a value with a future date would stay the current
             // value.
             let removal = fields::secret(CLUSTER_SSH_KEY_SECRET).unset();
-            if let Some(secrets) = self.document[SECRETS_SECTION].as_object_mut() {
+            if let Some(secrets) = self.document.raw_mut()[SECRETS_SECTION].as_object_mut() {
                 secrets.remove(CLUSTER_SSH_KEY_SECRET);
             }
             let key = cluster_key::new_key_change(&self.document, wall_clock());
@@ -534,7 +533,7 @@ impl<'g> Lockout<'g> {
 
         // A host that the thief has listed would become a full member. But the owner may have added
         // hosts through the stolen member too, and then this host trusts the list.
-        let untrusted = trust::untrusted_settings(self.session, &self.document[CONFIG_SECTION])?;
+        let untrusted = trust::untrusted_settings(self.session, self.document.config())?;
         let is_known = untrusted
             .iter()
             .all(|setting| setting.path.keys() != ["compute_types", POOL_COMPUTE_TYPE]);
@@ -572,7 +571,7 @@ impl<'g> Lockout<'g> {
     fn exposures(&self, is_known: impl Fn(&str) -> bool) -> Vec<FieldChange> {
         let now = wall_clock();
         let mut changes = Vec::new();
-        for (name, record) in &secrets::records(&self.document) {
+        for (name, record) in &self.document.secrets() {
             let name = name.as_str();
             if !is_known(name) {
                 continue;

@@ -144,7 +144,7 @@ pub async fn plan_key_replacement(
         .await?;
     let home = Home::new(&session.home);
     let path = home.recovery_key_file(connection.status.cluster_id);
-    let secrets = secrets::records(&document);
+    let secrets = document.secrets();
     let decryptors = secrets::load_decryption_keys(&home)?;
     check_no_secret_is_lost(&connection, &secrets, &decryptors).await?;
     let plan = NewKeyPlan { note: "create a new recovery key", path: path.clone() };

@@ -11,14 +11,13 @@ use raptor_model::sections::{
 };
 use raptor_model::text_decoding::is_quoted;
 use raptor_model::{
-    FieldChange, Name, NodeId, SecretExposure, SecretRecord, SecretRecords, Selector, Timestamp,
+    ClusterRecords, FieldChange, Name, NodeId, SecretExposure, SecretRecord, SecretRecords,
+    Selector, Timestamp,
 };
 use raptor_planner::fields;
-use raptor_planner::services::deploy::deployed_app_records;
 use raptor_store::secrets::{BACKUP_MAC_KEY_SECRET, as_text};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
-use serde_json::Value;
 use zeroize::Zeroizing;
 
 use crate::change::PlannedChange;
@@ -139,7 +138,7 @@ pub enum Rotation<'a> {
 /// Fails if the member does not respond.
 pub async fn list(client: &ApiClient) -> Result<Vec<SecretRow>, CommandError> {
     let document = client.sections(&[MEMBERS_SECTION, SECRETS_SECTION]).await?;
-    Ok(rows(&secrets::records(&document), &document))
+    Ok(rows(&document.secrets(), &document))
 }
 
 /// Plans to decrypt a secret. Reading is a change, because the journal records it.
@@ -154,7 +153,7 @@ pub async fn get(
     name: Name,
 ) -> Result<PlannedChange<'_, ReadPlan, Zeroizing<Vec<u8>>>, CommandError> {
     let document = connection.client.sections(&[SECRETS_SECTION]).await?;
-    let records = secrets::records(&document);
+    let records = document.secrets();
     if !records.contains_key(&name) {
         return Err(unknown_secret(&name, &records));
     }
@@ -196,7 +195,7 @@ pub async fn set(
         ));
     }
 
-    let records = secrets::records(&document);
+    let records = document.secrets();
     let Some(known) = records.get(&name) else {
         let record = options.apply_to(&SecretRecord::default());
         return Ok(replace_value(session, connection, document, name, record, Update::Create, ask));
@@ -244,7 +243,7 @@ pub async fn rotate(
         let error = CommandError::user(format!("{name} is derived from the recovery key"));
         return Err(error.with_hint("run `raptor secret recovery --new` to replace both"));
     }
-    let records = secrets::records(&document);
+    let records = document.secrets();
     let known = records.get(&name).ok_or_else(|| unknown_secret(&name, &records))?;
     check_unmanaged(&name, known)?;
     if known.is_orphaned(name.as_str()) {
@@ -272,7 +271,7 @@ pub async fn rotate(
 async fn encrypt_again(
     session: &Session,
     connection: Connection,
-    document: Value,
+    document: ClusterRecords,
     name: Name,
     record: SecretRecord,
 ) -> Result<Rotation<'_>, CommandError> {
@@ -306,7 +305,7 @@ pub async fn remove<'a>(
     name: &Name,
 ) -> Result<PlannedChange<'a, WriteRequest, SecretChanged>, CommandError> {
     let document = connection.client.sections(&SECTIONS).await?;
-    let records = secrets::records(&document);
+    let records = document.secrets();
     if !records.contains_key(name) {
         return Err(unknown_secret(name, &records));
     }
@@ -381,8 +380,12 @@ impl Update {
 /// # Errors
 ///
 /// Fails if the route would reject every client with the new `value`.
-fn check_logins(document: &Value, name: &Name, value: &[u8]) -> Result<bool, CommandError> {
-    let apps = deployed_app_records(document);
+fn check_logins(
+    document: &ClusterRecords,
+    name: &Name,
+    value: &[u8],
+) -> Result<bool, CommandError> {
+    let apps = document.deployed_apps();
     let mut specs = apps.values().flat_map(|record| record.current_specs());
     let Some(user) = specs.find(|spec| spec.login_secrets().any(|used| used == name.as_str()))
     else {
@@ -403,7 +406,7 @@ fn check_logins(document: &Value, name: &Name, value: &[u8]) -> Result<bool, Com
 fn replace_value(
     session: &Session,
     connection: Connection,
-    document: Value,
+    document: ClusterRecords,
     name: Name,
     record: SecretRecord,
     update: Update,
@@ -439,7 +442,7 @@ fn replace_value(
         let mut record =
             secrets::with_encrypted_value(session, &connection, &document, &name, record, ask)
                 .await?;
-        if is_same && let Some(old) = secrets::records(&document).get(&name) {
+        if is_same && let Some(old) = document.secrets().get(&name) {
             keep_exposures(session, old, &mut record);
         }
 
@@ -481,7 +484,7 @@ fn unknown_secret(name: &Name, records: &SecretRecords) -> CommandError {
 }
 
 /// Builds the rows of `raptor secret ls`.
-fn rows(records: &SecretRecords, document: &Value) -> Vec<SecretRow> {
+fn rows(records: &SecretRecords, document: &ClusterRecords) -> Vec<SecretRow> {
     let mut rows = Vec::new();
     for (name, record) in records {
         let value = record.current().map(|(_, value)| value);

@@ -10,7 +10,7 @@ use raptor_machines::binary::{self, Binary};
 use raptor_machines::config::artefact_directory::digest_of;
 use raptor_machines::config::{ARTEFACT_BYTES_MAX, Artefact, ArtefactDirectory, Home};
 use raptor_model::sections::{RECOVERY_KEYS_SECTION, SECRETS_SECTION};
-use raptor_model::{FieldChange, Name, RELEASE_VERSION, SecretRecord};
+use raptor_model::{ClusterRecords, FieldChange, Name, RELEASE_VERSION, SecretRecord};
 use raptor_planner::fields::settings;
 use raptor_store::secrets::{AgeIdentity, age};
 use raptor_sys::{clock, files};
@@ -238,7 +238,7 @@ async fn encrypt(
     let document = &connection.client.sections(&[RECOVERY_KEYS_SECTION, SECRETS_SECTION]).await?;
     let random_seed =
         || clock::random_bytes::<32>().map(Zeroizing::new).map_err(|error| failed(&error));
-    let identity = if secrets::records(document).contains_key(name) {
+    let identity = if document.secrets().contains_key(name) {
         read_key(session, connection, document, name.as_str()).await?
     } else {
         let identity = AgeIdentity::from_seed(&*random_seed()?);
@@ -259,7 +259,7 @@ async fn encrypt(
 async fn read_key(
     session: &Session,
     connection: &Connection,
-    document: &serde_json::Value,
+    document: &ClusterRecords,
     name: &str,
 ) -> Result<AgeIdentity, CommandError> {
     let unreadable = |reason: &str| CommandError::user(format!("the secret {name:?}: {reason}"));

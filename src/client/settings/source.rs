@@ -4,6 +4,7 @@ use std::path::Path;
 
 use raptor_api::ApiClient;
 use raptor_machines::config::{LayerName, problem_wording};
+use raptor_model::ClusterRecords;
 use raptor_model::sections::{CLUSTER_SECTION, CONFIG_SECTION};
 use serde_json::Value;
 
@@ -22,7 +23,7 @@ pub struct ConfigSource {
     /// The connection to a member, or `None` if there is no cluster.
     pub(crate) connection: Option<Connection>,
     /// The [`CONFIG_SECTIONS`] of the document, or `None` if there is no cluster.
-    pub(crate) document: Option<Value>,
+    pub(crate) document: Option<ClusterRecords>,
 }
 
 impl ConfigSource {

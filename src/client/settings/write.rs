@@ -12,7 +12,7 @@ use raptor_machines::config::{LayerName, Problem, jsonc, problem_wording};
 use raptor_model::display::abridged_list;
 use raptor_model::sections::CONFIG_SECTION;
 use raptor_model::shell::quote_for_hint;
-use raptor_model::{FieldChange, FieldPath};
+use raptor_model::{ClusterRecords, FieldChange, FieldPath};
 use raptor_planner::fields;
 use serde::Serialize;
 use serde_json::{Map, Value};
@@ -121,11 +121,11 @@ pub(crate) fn plan_with_source(
     };
     let ConfigEdit { changes: requested, note, lines, is_own } = edit;
 
-    let layer = &document[CONFIG_SECTION];
+    let layer = document.config();
     let known = configuration::validation_problems(session, &document)?;
     let mut changes = with_obstacles_removed(requested.clone(), layer, &known);
     let mut after = validate_document(session, &document, &known, &changes)?;
-    let defaults = volumes_for_new_targets(layer, &after[CONFIG_SECTION]);
+    let defaults = volumes_for_new_targets(layer, after.config());
     if is_own && !defaults.is_empty() {
         changes.extend(defaults);
         after = validate_document(session, &document, &known, &changes)?;
@@ -209,10 +209,10 @@ fn with_obstacles_removed(
 /// The problems in `known` already exist, so they are not errors.
 pub(crate) fn validate_document(
     session: &Session,
-    document: &Value,
+    document: &ClusterRecords,
     known: &[Problem],
     changes: &[FieldChange],
-) -> Result<Value, CommandError> {
+) -> Result<ClusterRecords, CommandError> {
     let mut after = document.clone();
     for change in changes {
         if let FieldChange::Set { path, value: Value::Null } = change
@@ -227,7 +227,7 @@ pub(crate) fn validate_document(
         let in_document = fields::config_change(change);
         change.check().map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
         in_document
-            .apply(&mut after)
+            .apply(after.raw_mut())
             .map_err(|error| CommandError::from_error_chain(ErrorKind::Config, &error))?;
     }
     configuration::check_document_change(session, document, known, &after)?;

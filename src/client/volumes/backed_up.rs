@@ -5,11 +5,9 @@ use std::collections::BTreeSet;
 
 use raptor_api::ApiClient;
 use raptor_api::snapshots::ListBackedUpSnapshots;
-use raptor_model::{Name, NodeId};
-use raptor_planner::services::deploy::all_app_records;
+use raptor_model::{ClusterRecords, Name, NodeId};
 use raptor_planner::services::replication::{kept_copies, kept_volumes};
 use raptor_planner::services::volumes::AppVolume;
-use serde_json::Value;
 
 use crate::connect::agent;
 use crate::error::{CommandError, ExitStatus};
@@ -19,8 +17,8 @@ use crate::volumes::history::LATEST;
 use crate::volumes::restore_options::RestoreOptions;
 
 /// Returns the volumes that the apps in `document` have kept, and no longer mount.
-pub(crate) fn all_kept_volumes(document: &Value) -> Vec<AppVolume> {
-    all_app_records(document).iter().flat_map(|(app, record)| kept_volumes(app, record)).collect()
+pub(crate) fn all_kept_volumes(document: &ClusterRecords) -> Vec<AppVolume> {
+    document.all_apps().iter().flat_map(|(app, record)| kept_volumes(app, record)).collect()
 }
 
 /// Returns the names of the kept volumes whose owner has left the cluster, and that the backup
@@ -31,7 +29,7 @@ pub(crate) async fn lost_kept_volumes(
 ) -> Result<BTreeSet<String>, CommandError> {
     let members: BTreeSet<NodeId> =
         client.members().await?.iter().map(|member| member.id).collect();
-    let apps = all_app_records(&client.app_sections().await?);
+    let apps = client.app_sections().await?.all_apps();
     let list = client.call(&ListBackedUpSnapshots { target: from.to_owned() }).await?;
 
     let copies = apps.iter().flat_map(|(app, record)| kept_copies(app, record, &list.repositories));

@@ -10,7 +10,6 @@ use raptor_model::snapshot::{
     BEFORE_RESTORE_PREFIX, REPLACED_FILES_PREFIX, RepositoryId, Snapshot, SnapshotKind,
 };
 use raptor_model::{Name, NodeId, Timestamp};
-use raptor_planner::services::deploy::deployed_app_records;
 use raptor_planner::services::volumes::{app_volumes, project_volume_name};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::wait::announce_if_slow;
@@ -142,7 +141,7 @@ pub(crate) async fn read_history(
     }
     if rows.is_empty() {
         let document = client.app_sections().await?;
-        let mut used = app_volumes(&deployed_app_records(&document));
+        let mut used = app_volumes(&document.deployed_apps());
         used.extend(all_kept_volumes(&document));
         let stored = list
             .repositories

@@ -5,7 +5,6 @@ use raptor_api::{VolumeDriver, VolumeReport, VolumeRequest, WriteRequest};
 use raptor_model::sections::{APPS_SECTION, MACHINES_SECTION, VOLUME_HISTORIES_SECTION};
 use raptor_model::volume_history::DataOrigin;
 use raptor_model::{Name, Status};
-use raptor_planner::services::deploy::{all_app_records, deployed_app_records};
 use raptor_planner::services::history_changes::{HistoryChangeBuilder, KeptVolume};
 use raptor_planner::services::volumes::{AppVolume, UnusedData, is_internal_volume};
 use serde::Serialize;
@@ -98,7 +97,7 @@ pub async fn remove(
 
     volumes.retain(|volume| driver.is_none_or(|driver| driver == volume.driver));
     let volume = find(&volumes, &name, node.as_ref())?.clone();
-    let apps = all_app_records(&client.app_sections().await?);
+    let apps = client.app_sections().await?.all_apps();
     let members = client.members().await?;
     if may_have_unsaved_fork(&apps, &members, &volume) {
         session.note(&format!("warning: {name}{place} may have writes that exist nowhere else"));
@@ -184,7 +183,7 @@ pub async fn create(
         .sections(&[APPS_SECTION, MACHINES_SECTION, VOLUME_HISTORIES_SECTION])
         .await?;
     reject_newer_app_records(&document, |_| true)?;
-    let mut uses = uses_of_volume(&deployed_app_records(&document), &name);
+    let mut uses = uses_of_volume(&document.deployed_apps(), &name);
     let driver = match driver {
         Some(driver) => driver,
         None => uses.first().map_or(VolumeDriver::Docker, VolumeDriver::of),
@@ -224,7 +223,7 @@ pub async fn create(
 
     let members = connection.client.members().await?;
     let new_owner = volumes::find_member(&members, &node)?.id;
-    let apps = all_app_records(&document);
+    let apps = document.all_apps();
     let mut kept = KeptVolume::find(&apps, &name);
     if uses.is_empty() && kept.is_empty() {
         check_new_name(&name)?;
@@ -303,7 +302,7 @@ async fn record_new_owner(
         .sections(&[APPS_SECTION, MACHINES_SECTION, VOLUME_HISTORIES_SECTION])
         .await?;
     let Some(new) = members.iter().find(|member| member.name == *node) else { return Ok(()) };
-    let apps = deployed_app_records(&document);
+    let apps = document.deployed_apps();
     let stays = |volume: &AppVolume| {
         let owner = members.iter().find(|member| Some(member.id) == volume.node);
         owner.is_some_and(|owner| owner.id == new.id || staying.contains(&owner.name))

@@ -8,7 +8,6 @@ use raptor_api::{VolumeDriver, VolumeReport};
 use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::{RepositoryReport, VolumeProtectionStatus};
 use raptor_model::{AppRecords, Member, Name, NodeId};
-use raptor_planner::services::deploy::all_app_records;
 use raptor_planner::services::forks::leftovers;
 use raptor_planner::services::replication::{holders_of_kept_volume, kept_copies};
 use raptor_planner::services::volumes::{UnusedData, classify_unused_volume, data_name};
@@ -42,7 +41,7 @@ pub struct VolumeRow {
 pub async fn list(connection: &Connection) -> Result<Vec<VolumeRow>, CommandError> {
     let (volumes, apps) =
         tokio::try_join!(connection.client.call(&ListVolumes), connection.client.apps())?;
-    let all_apps = all_app_records(&connection.client.app_sections().await?);
+    let all_apps = connection.client.app_sections().await?.all_apps();
     let members = connection.client.members().await?;
 
     let row = |mut volume: VolumeReport| {

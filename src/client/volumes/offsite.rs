@@ -10,16 +10,14 @@ use raptor_api::snapshots::{
     VolumeRecoveryResult,
 };
 use raptor_machines::config::usable::config_from_sections;
-use raptor_model::sections::CONFIG_SECTION;
 use raptor_model::snapshot::SnapshotKind;
-use raptor_model::{Member, Name, NodeId};
+use raptor_model::{ClusterRecords, Member, Name, NodeId};
 use raptor_planner::services::app_files::have_own_files;
-use raptor_planner::services::deploy::{deployed_app_records, running_spec};
+use raptor_planner::services::deploy::running_spec;
 use raptor_planner::services::replication::{VolumeGroup, copy_exclusions_by_name, volume_groups};
 use raptor_store::backup::BackupLocation;
 use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
-use serde_json::Value;
 
 use crate::apps::safety_snapshots::{omitted_volume_warnings, take_snapshot};
 use crate::change::PlannedChange;
@@ -36,23 +34,22 @@ use crate::volumes::{VolumePlan, find_member, groups_with, until_interrupted};
 
 /// Returns the name and URL of each backup target that stores volumes. Only the shared
 /// configuration counts, because the members write to these targets.
-pub(crate) fn volume_targets(document: &Value) -> Vec<(String, String)> {
-    let targets =
-        config_from_sections(&document[CONFIG_SECTION], &["backup"]).backup.targets.into_iter();
+pub(crate) fn volume_targets(document: &ClusterRecords) -> Vec<(String, String)> {
+    let targets = config_from_sections(document.config(), &["backup"]).backup.targets.into_iter();
     let with_volumes = targets.filter(|(_, target)| target.volumes == Some(true));
     with_volumes.map(|(name, target)| (name, target.url)).collect()
 }
 
 /// Returns the names of the replicated volumes.
-pub(crate) fn replicated_volume_names(document: &Value) -> Vec<String> {
+pub(crate) fn replicated_volume_names(document: &ClusterRecords) -> Vec<String> {
     let volumes = replicated_volume_groups(document).into_iter().flat_map(|group| group.volumes);
     volumes.map(|volume| volume.name).collect()
 }
 
 /// Returns whether the configured targets get the volumes, or their owner has excluded the volumes
 /// from all of them.
-pub(crate) fn are_volumes_covered_or_excluded(document: &Value) -> bool {
-    let targets = config_from_sections(&document[CONFIG_SECTION], &["backup"]).backup.targets;
+pub(crate) fn are_volumes_covered_or_excluded(document: &ClusterRecords) -> bool {
+    let targets = config_from_sections(document.config(), &["backup"]).backup.targets;
     let choices: Vec<Option<bool>> = targets.values().map(|target| target.volumes).collect();
     choices.contains(&Some(true)) || (!choices.is_empty() && !choices.contains(&None))
 }
@@ -61,11 +58,8 @@ pub(crate) fn are_volumes_covered_or_excluded(document: &Value) -> bool {
 pub const ADD_TARGET_EXAMPLE: &str = "config set backup.targets.nas.url sftp://me@nas/backups";
 
 /// Returns the replicated volumes of all apps, grouped by app and owner.
-pub(crate) fn replicated_volume_groups(document: &Value) -> Vec<VolumeGroup> {
-    deployed_app_records(document)
-        .iter()
-        .flat_map(|(app, record)| volume_groups(app, record))
-        .collect()
+pub(crate) fn replicated_volume_groups(document: &ClusterRecords) -> Vec<VolumeGroup> {
+    document.deployed_apps().iter().flat_map(|(app, record)| volume_groups(app, record)).collect()
 }
 
 /// The result of writing volumes to one backup target.
@@ -190,16 +184,16 @@ pub(crate) async fn back_up(
 
 /// Returns whether the apps in `document` have volumes, project files or images that a backup
 /// target stores.
-pub(crate) fn has_data_to_back_up(document: &Value) -> bool {
+pub(crate) fn has_data_to_back_up(document: &ClusterRecords) -> bool {
     !replicated_volume_groups(document).is_empty()
         || !all_kept_volumes(document).is_empty()
-        || have_own_files(&deployed_app_records(document))
+        || have_own_files(&document.deployed_apps())
 }
 
 /// Describes the data of the apps that no backup includes, each with the reason.
-pub(crate) fn unreplicated_data(document: &Value) -> Vec<String> {
+pub(crate) fn unreplicated_data(document: &ClusterRecords) -> Vec<String> {
     let mut descriptions = BTreeSet::new();
-    for record in deployed_app_records(document).values() {
+    for record in document.deployed_apps().values() {
         for (name, reason) in running_spec(record).into_iter().flat_map(copy_exclusions_by_name) {
             if let Some(reason) = reason {
                 descriptions.insert(format!("{name} ({reason})"));

@@ -11,7 +11,6 @@ use raptor_model::display::abridged_list;
 use raptor_model::snapshot::VolumeProtectionStatus;
 use raptor_model::timeouts::WRITE_ARRIVAL_TIMEOUT;
 use raptor_model::{AppRecord, Member, Name, Status};
-use raptor_planner::services::deploy::deployed_app_records;
 use raptor_planner::services::replication::RecoveryPlan;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::retry::retry_until;
@@ -298,7 +297,7 @@ async fn fence_previous_owner(session: &Session, connection: &Connection, plan: 
 
 /// Returns the app's record, or `None` if the member behind `client` does not know of the recovery.
 async fn read_recovered_app(client: &ApiClient, plan: &RecoveryPlan) -> Option<Arc<AppRecord>> {
-    let record = deployed_app_records(&client.app_sections().await.ok()?).remove(&plan.app)?;
+    let record = client.app_sections().await.ok()?.deployed_app(&plan.app)?;
     let mut keys = plan.volumes.iter().flat_map(|volume| &volume.keys);
     if keys.any(|key| record.owners.get(key) == Some(&plan.previous_owner)) {
         return None;

@@ -7,7 +7,6 @@ use raptor_api::snapshots::VolumeRestoreResult;
 use raptor_model::display::abridged_list;
 use raptor_model::snapshot::{DataName, REPLACED_FILES_PREFIX, Snapshot, SnapshotKind};
 use raptor_model::{AppRecords, EventKind, Member, Name, NodeId, Purpose, Status, Timestamp};
-use raptor_planner::services::deploy::all_app_records;
 use raptor_planner::services::history_changes::KeptVolume;
 use raptor_planner::services::replication::volume_group;
 use raptor_planner::services::restore::{
@@ -51,7 +50,7 @@ impl RestoreOptions {
             check_new_name(new_name)?;
         }
 
-        let apps = all_app_records(&connection.client.app_sections().await?);
+        let apps = connection.client.app_sections().await?.all_apps();
         let members = connection.client.members().await?;
         let rows = history(session, &connection, &self.volume, self.from.as_ref()).await?;
 

@@ -7,7 +7,6 @@ use raptor_api::snapshots::{
 };
 use raptor_model::snapshot::{SnapshotKind, is_plain_name};
 use raptor_model::{EventKind, Name, NodeId, Timestamp};
-use raptor_planner::services::deploy::all_app_records;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
@@ -146,7 +145,7 @@ pub async fn forget(
 
     // An id stands for one snapshot on one member. A name may also exist on any other member that
     // stores copies.
-    let apps = all_app_records(&connection.client.app_sections().await?);
+    let apps = connection.client.app_sections().await?.all_apps();
     let mut holders = BTreeSet::<NodeId>::new();
     for row in rows.iter().filter(|row| row.name == name) {
         if let Some(record) = apps.get(&row.repository.app) {

@@ -10,13 +10,13 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use futures_util::future::BoxFuture;
 use raptor_api::ApiClient;
 use raptor_api::blobs::{BlobKind, GetBlob, PutBlob};
-use raptor_model::RELEASE_VERSION;
 use raptor_model::sections::{CONFIG_SECTION, UPGRADES_SECTION};
+use raptor_model::{ClusterRecords, RELEASE_VERSION};
 use raptor_planner::fields;
 use raptor_planner::upgrade::Upgrade;
 use raptor_sys::files::{create_directory, read_bounded, write_atomic};
 use raptor_sys::task::spawn_blocking;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::sync::Mutex;
 
 use crate::binary::{self, own_architecture};
@@ -162,12 +162,12 @@ impl MachineExecutor {
         };
         let document = match client {
             Some(client) => client.sections(&[CONFIG_SECTION, UPGRADES_SECTION]).await.ok()?,
-            None => Value::Null,
+            None => ClusterRecords::default(),
         };
 
         let (sha256, is_shared) = match self.config().artefacts.values().find(fits) {
             Some(Artefact { sha256, .. }) => {
-                (sha256.clone(), document["config"]["artefacts"].to_string().contains(sha256))
+                (sha256.clone(), document.config()["artefacts"].to_string().contains(sha256))
             }
             None => (self.upgrade_binary_sha256(&document, architecture)?, true),
         };
@@ -193,8 +193,12 @@ impl MachineExecutor {
     ///
     /// A user's command, unlike an agent, also gets `None` unless the user has trusted that binary
     /// on this host.
-    fn upgrade_binary_sha256(&self, document: &Value, architecture: &str) -> Option<String> {
-        let mut upgrade = Upgrade::latest(&document[UPGRADES_SECTION])
+    fn upgrade_binary_sha256(
+        &self,
+        document: &ClusterRecords,
+        architecture: &str,
+    ) -> Option<String> {
+        let mut upgrade = Upgrade::latest(&document.raw()[UPGRADES_SECTION])
             .filter(|upgrade| upgrade.version == RELEASE_VERSION)?;
         let sha256 = upgrade.binaries.remove(architecture)?.sha256;
         let is_trusted = self.settings().member.is_some()

@@ -27,7 +27,6 @@ use raptor_model::{
 };
 use raptor_planner::fields;
 use raptor_planner::machines::GuestKind;
-use raptor_planner::services::deploy::all_app_records;
 use raptor_planner::services::evacuation::{DiskCheck, OriginalVolumes};
 use raptor_sys::clock::wall_clock;
 use tokio::sync::{OnceCell, Semaphore};
@@ -162,7 +161,7 @@ async fn fetch_original_volumes(client: &ApiClient) -> Result<OriginalVolumes, C
         let own = reports.iter().filter(|report| report.node.as_ref() == Some(&member.name));
         volumes.insert(member.id, VolumeReport::to_removal_listing(own));
     }
-    Ok(OriginalVolumes { apps: all_app_records(&client.app_sections().await?), volumes })
+    Ok(OriginalVolumes { apps: client.app_sections().await?.all_apps(), volumes })
 }
 
 /// Evicts a member by force. Succeeds if the member is already gone.

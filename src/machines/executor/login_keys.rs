@@ -12,11 +12,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use raptor_api::{ApiClient, WriteRequest};
-use raptor_model::sections::SSH_KEYS_SECTION;
-use raptor_model::{FieldChange, MachineAccess};
+use raptor_model::{ClusterRecords, FieldChange, MachineAccess};
 use raptor_planner::fields;
 use raptor_sys::clock::wall_clock;
-use serde_json::Value;
 use sha2::Digest;
 
 use crate::cluster_key::{self, is_valid_public_key};
@@ -51,11 +49,11 @@ impl MachineExecutor {
         let Some(own) = self.own_key(compute_type).await? else { return Ok(Vec::new()) };
         let document = match client {
             Some(client) => client.document().await.unwrap_or_default(),
-            None => Value::Null,
+            None => ClusterRecords::default(),
         };
 
-        let others = trusted_keys(&document).filter(|key| *key != own).take(KEYS_MAX);
-        let others: Vec<String> = others.map(str::to_owned).collect();
+        let others = trusted_keys(&document).into_iter().filter(|key| *key != own).take(KEYS_MAX);
+        let others: Vec<String> = others.collect();
         let cluster_public_key = cluster_key::public_key_in_document(&document);
         Ok(std::iter::once(own).chain(cluster_public_key).chain(others).collect())
     }
@@ -73,7 +71,7 @@ impl MachineExecutor {
         let mut changes: Vec<FieldChange> =
             cluster.context("create the cluster's SSH key")?.into_iter().collect();
 
-        if trusted_keys(&document).all(|key| key != own) {
+        if trusted_keys(&document).iter().all(|key| *key != own) {
             let owner = self
                 .settings()
                 .member
@@ -109,16 +107,17 @@ fn user_key_owner(key: &str) -> String {
 
 /// Returns the public SSH keys of current members and of users. Malformed keys are skipped, because
 /// each key becomes a line of `authorized_keys`.
-fn trusted_keys(document: &Value) -> impl Iterator<Item = &str> {
-    let members = document.get("members");
-    let is_trusted = move |owner: &str| {
-        let member = members.and_then(|members| members.get(owner));
+fn trusted_keys(document: &ClusterRecords) -> Vec<String> {
+    let is_trusted = |owner: &str| {
+        let member = owner.parse().ok().map(fields::member);
         owner.starts_with(USER_OWNER_PREFIX)
-            || member.is_some_and(|member| member.get("evicted") != Some(&Value::Bool(true)))
+            || member.is_some_and(|member| {
+                member.exists(document) && !member.evicted().is_true(document)
+            })
     };
-    let keys = document.get(SSH_KEYS_SECTION).and_then(Value::as_object).into_iter().flatten();
-    let keys = keys.filter(move |(owner, _)| is_trusted(owner));
-    keys.filter_map(|(_, key)| key.as_str().filter(|key| is_valid_public_key(key)))
+    let mut keys = fields::ssh_keys().entries(document);
+    keys.retain(|owner, key| is_trusted(owner) && is_valid_public_key(key));
+    keys.into_values().collect()
 }
 
 /// A shell script that generates a second SSH host key, and prints its public half.
@@ -244,9 +243,9 @@ mod tests {
                 "user-d": 7,
             },
         });
-        let mut found: Vec<&str> = trusted_keys(&document).collect();
+        let mut found = trusted_keys(&document.into());
         found.sort_unstable();
         assert_eq!(found, [GOOD.to_owned(), format!("{GOOD} 1")]);
-        assert_eq!(trusted_keys(&Value::Null).count(), 0);
+        assert_eq!(trusted_keys(&ClusterRecords::default()).len(), 0);
     }
 }

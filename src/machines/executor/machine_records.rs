@@ -7,28 +7,14 @@ use anyhow::{Result, anyhow};
 use raptor_model::shell::quote_for_hint;
 use raptor_model::{
     Challenge, FieldChange, MachineRecord, MachineRecords, Member, Name, NodeId, RequestId,
-    Tombstones,
 };
 use raptor_planner::machines::ADOPTED_COMPUTE_TYPE;
 use raptor_planner::{fields, member_overview};
-use serde_json::Value;
 
 use crate::executor::WithHint;
 use crate::executor::batch::job::{MachineSource, MachineToAdd};
 use crate::executor::batch::record_change;
 use crate::provision::RemoteAgentInitResponse;
-
-/// Returns the machine records in `document`, keyed by request id. Skips records that cannot be
-/// parsed.
-pub fn machines(document: &Value) -> MachineRecords {
-    fields::machines().entries(document)
-}
-
-/// Returns the tombstones of destroyed machines in `document`, keyed by request id. Skips those
-/// that cannot be parsed.
-pub fn tombstones(document: &Value) -> Tombstones {
-    fields::tombstones().entries(document)
-}
 
 /// Returns the document changes that record a machine that has joined.
 ///

@@ -7,13 +7,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raptor_model::limits::ReplicaLimitError;
-use raptor_model::sections::{APPS_SECTION, VOLUME_HISTORIES_SECTION};
+use raptor_model::sections::APPS_SECTION;
 use raptor_model::service::{Mount, Replicas};
 use raptor_model::{
     AppRecord, AppRecords, AppSpec, Attempt, DataKey, DeployRecord, FieldChange, MachineRecords,
     NodeId, Revision, RevisionAcceptance, StoredSpec, Timestamp, limits,
 };
-use serde_json::Value;
 
 use crate::app_fields::{IntentFields, ObservedFields, OwnershipFields, app_record};
 use crate::fields;
@@ -23,24 +22,6 @@ use crate::services::volumes::{data_name, outlives_app};
 
 /// The number of revisions that are kept for a rollback.
 const REVISIONS_MAX: usize = 5;
-
-/// Returns the records of the deployed apps in `document`.
-pub fn deployed_app_records(document: &Value) -> AppRecords {
-    let mut apps = all_app_records(document);
-    apps.retain(|_, record| !record.is_removed());
-    apps
-}
-
-/// Returns the records of the deployed apps in `document`, and those of
-/// [removed](AppRecord::is_removed) apps, which still have the histories of their volumes.
-pub fn all_app_records(document: &Value) -> AppRecords {
-    let objects_in = |section: &str| {
-        let entries = document.get(section).and_then(Value::as_object).into_iter().flatten();
-        let objects = entries.filter(|(_, value)| value.is_object());
-        objects.map(|(name, value)| (name.clone(), value.to_string()))
-    };
-    AppRecord::read_all(objects_in(APPS_SECTION), objects_in(VOLUME_HISTORIES_SECTION))
-}
 
 /// Returns the name for a new attempt to deploy `revision`: the revision itself, or `REVISION.N` if
 /// earlier attempts have failed.

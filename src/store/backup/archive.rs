@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 
 use raptor_model::migration::OldFormat;
-use raptor_model::{ClusterId, Genesis, Name, NodeId, Timestamp};
+use raptor_model::{ClusterId, ClusterRecords, Genesis, Name, NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
@@ -54,7 +54,7 @@ pub struct ArchiveContent {
     /// The record of the cluster's founding, from which the cluster's id is derived.
     pub genesis: Genesis,
     /// The cluster's document. The secrets in it stay encrypted with their own keys.
-    pub document: Value,
+    pub document: ClusterRecords,
     /// The number of signed updates that the document had.
     pub document_updates: u64,
     /// The files of the installed modules as base64, by their path below `modules/`.
@@ -138,7 +138,7 @@ impl Archive {
             return Err(ArchiveError::Content("its header names another cluster".to_owned()));
         }
         if let Some(format) = old_format {
-            format.convert(&mut content.document);
+            format.convert(content.document.raw_mut());
         }
         Ok((Self { head, content }, is_proven))
     }

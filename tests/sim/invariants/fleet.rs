@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_machines::executor::machine_records::machines;
 use raptor_model::NodeId;
 use raptor_model::secret::SecretRecord;
 use serde_json::Value;
@@ -20,7 +19,7 @@ pub fn fleet_discrepancy(world: &World, document: &Value) -> Option<String> {
     let instances = world.cloud.instances();
     let rented: BTreeSet<String> =
         instances.iter().map(|instance| instance.spec.request_id.to_string()).collect();
-    let recorded: BTreeSet<String> = machines(document).keys().map(ToString::to_string).collect();
+    let recorded: BTreeSet<String> = document.machines().keys().map(ToString::to_string).collect();
     if let Some(orphan) = rented.difference(&recorded).next() {
         return Some(format!("the rented machine {orphan} is not in the document"));
     }

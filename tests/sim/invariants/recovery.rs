@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use raptor_model::{Problem, ProblemKind, Reason, Subject, SubjectKind};
-use raptor_planner::services::deploy::deployed_app_records;
 use serde_json::Value;
 
 use super::commands::{REJECTED, describe};
@@ -204,7 +203,7 @@ fn retire_unadmitted(world: &mut World, members: &[usize], documents: &[Option<V
 
 fn has_dead_standby(world: &World, document: &Value) -> bool {
     let members: Vec<_> = world.survivors().into_iter().map(|index| world.id(index)).collect();
-    let records = deployed_app_records(document);
+    let records = document.deployed_apps();
     let mut standbys =
         records.values().flat_map(|record| record.ownership.standbys.values().flatten());
     standbys.any(|standby| !members.contains(standby))
@@ -212,7 +211,7 @@ fn has_dead_standby(world: &World, document: &Value) -> bool {
 
 /// Describes how the machines differ from `document`.
 fn discrepancy(world: &World, document: &Value) -> Option<Discrepancy> {
-    let records = deployed_app_records(document);
+    let records = document.deployed_apps();
     let coordinators = world.coordinators().len();
     if coordinators != 1 && !records.is_empty() {
         return Some(Discrepancy::Other(format!("{coordinators} members coordinate")));
@@ -287,7 +286,7 @@ fn runs_crashing_version(world: &World, app: App, wish: &Wish) -> bool {
 
 /// A merge of a removal and a change must leave all of an app or nothing.
 fn check_apps_are_whole(document: &Value) -> Verdict {
-    for (name, record) in deployed_app_records(document) {
+    for (name, record) in document.deployed_apps() {
         if record.unreadable.is_some() || document["apps"][&name]["created_at"].is_null() {
             return Invariant::DurableDocument.violated(format!("only a part of {name} is left"));
         }
@@ -338,8 +337,7 @@ fn check_commands_last(world: &World, document: &Value) -> Verdict {
         }
 
         let replicas =
-            Wish::of(app, deployed_app_records(document).get(app.name()).map(AsRef::as_ref))
-                .replicas;
+            Wish::of(app, document.deployed_apps().get(app.name()).map(AsRef::as_ref)).replicas;
         let servers = world.servers(app);
         let has_won = match &last.operation {
             Operation::Deploy { version, .. } => {

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use raptor_api::AgentError;
 use raptor_model::sections::MEMBERS_SECTION;
 use raptor_model::snapshot::RepositoryId;
+use raptor_planner::fields;
 
 use crate::volumes::VolumeContext;
 use crate::volumes::repositories::Repositories;
@@ -60,6 +61,6 @@ impl Repositories {
 
         // The document also has workers and stolen members, including those that have left.
         let document = agent.api.client(agent.cluster.me()).sections(&[MEMBERS_SECTION]).await?;
-        Ok(document[MEMBERS_SECTION].get(owner.to_string()).is_some())
+        Ok(fields::member(owner).exists(&document))
     }
 }

@@ -18,7 +18,6 @@ use raptor_machines::ssh::shell::quote_all;
 use raptor_model::EventKind;
 use raptor_model::display::printable;
 use raptor_model::service::Replicas;
-use raptor_planner::services::deploy::deployed_app_records;
 use raptor_planner::services::status::AppStatus;
 use tokio::time::timeout;
 
@@ -150,7 +149,7 @@ pub(super) async fn run_one_off(
     let mut in_project = app.and_then(|app| Some((session.target.service_of(&app)?, app)));
     if let Some((service, app)) = in_project.clone() {
         if is_deployed(
-            deployed_app_records(&client.app_sections().await?).get(&app).map(AsRef::as_ref),
+            client.app_sections().await?.deployed_apps().get(&app).map(AsRef::as_ref),
             &service,
         ) {
             globals

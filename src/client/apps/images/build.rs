@@ -11,7 +11,7 @@ use raptor_model::image::BuildRecord;
 use raptor_model::service::{PullPolicy, Runtime};
 use raptor_model::{AppSpec, ImageReference, ServiceSpec};
 use raptor_planner::services::build_platform::{EligibleMembers, architecture_of};
-use raptor_planner::services::deploy::{deployed_app_records, running_spec};
+use raptor_planner::services::deploy::running_spec;
 use raptor_planner::services::survey::{MemberInventory, Survey};
 use raptor_runtime::Image;
 use raptor_sys::docker::{DockerClient, DockerCommand, DockerError};
@@ -51,7 +51,7 @@ pub(crate) async fn build_images(
     let (members, document, own_architecture) =
         tokio::join!(client.call(&survey), client.app_sections(), own_architecture);
     let members = members?;
-    let record = deployed_app_records(&document?).remove(&project.app.name);
+    let record = document?.deployed_app(&project.app.name);
     let running = record.as_deref().and_then(running_spec);
 
     let mut builder = Builder {

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use axum::routing::get;
 use axum::{Json, Router};
-use raptor_model::Genesis;
 use raptor_model::identity::testing::key;
+use raptor_model::{ClusterRecords, Genesis};
 use serde_json::{Value, json};
 
 use super::*;
@@ -15,7 +15,7 @@ fn genesis(name: &str) -> Genesis {
     Genesis { founder: key(0).node_id(), nonce: 1, name: name.parse().unwrap() }
 }
 
-fn status(genesis: &Genesis, document: &Value) -> Value {
+fn status(genesis: &Genesis, document: &ClusterRecords) -> Value {
     json!({
         "node": genesis.founder, "name": "web-1", "cluster": genesis.name,
         "cluster_id": genesis.cluster_id(), "genesis": genesis, "build": "0.1.0", "protocol": 1, "pid": 1,
@@ -29,11 +29,19 @@ fn serve(socket: &Path, genesis: &Genesis) {
     serve_with(socket, genesis, json!({}));
 }
 
-fn serve_with(socket: &Path, genesis: &Genesis, document: Value) -> tokio::task::JoinHandle<()> {
+fn serve_with(
+    socket: &Path,
+    genesis: &Genesis,
+    document: ClusterRecords,
+) -> tokio::task::JoinHandle<()> {
     serve_status(socket, status(genesis, &document), document)
 }
 
-fn serve_status(socket: &Path, status: Value, document: Value) -> tokio::task::JoinHandle<()> {
+fn serve_status(
+    socket: &Path,
+    status: Value,
+    document: ClusterRecords,
+) -> tokio::task::JoinHandle<()> {
     std::fs::create_dir_all(socket.parent().unwrap()).unwrap();
     let listener = tokio::net::UnixListener::bind(socket).unwrap();
     let router = Router::new()

@@ -6,7 +6,9 @@ use std::path::PathBuf;
 
 use raptor_api::{AgentStatus, MeshView};
 use raptor_machines::config::Config;
-use raptor_model::{Problem, ProblemKind, Purpose, Reason, SshDestination, Subject, Timestamp};
+use raptor_model::{
+    ClusterRecords, Problem, ProblemKind, Purpose, Reason, SshDestination, Subject, Timestamp,
+};
 use raptor_planner::workers::{mark_worker_advice, mark_worker_text};
 use raptor_sys::engine_profile::{EngineProfile, UnsupportedEngine};
 use serde_json::Value;
@@ -27,7 +29,7 @@ pub struct ClusterEvidence {
     /// agent is reachable.
     pub status: Option<AgentStatus>,
     /// The replicated document, or `None` if no full member is reachable.
-    pub document: Option<Value>,
+    pub document: Option<ClusterRecords>,
     /// The merged configuration, or the error that prevented loading it.
     pub config: Result<Config, CommandError>,
     /// The path of the cluster's recovery key, if the key is on this host.

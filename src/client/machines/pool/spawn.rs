@@ -7,7 +7,6 @@ use std::time::Duration;
 use raptor_api::fleet::VisitPurpose;
 use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::executor::batch::job::machine_jobs;
-use raptor_machines::executor::machine_records::{self, tombstones};
 use raptor_model::pool::{NO_WORKERS_MESSAGE, POOL_COMPUTE_TYPE};
 use raptor_model::sections::{MACHINES_SECTION, TOMBSTONES_SECTION};
 use raptor_model::{CreationClaim, MachineRecords, Name, NodeId, Plan, Purpose, RequestId};
@@ -181,10 +180,10 @@ async fn wait_for_join(
 ) -> Result<Option<String>, CommandError> {
     loop {
         let document = client.sections(&[MACHINES_SECTION, TOMBSTONES_SECTION]).await?;
-        if let Some(tombstone) = tombstones(&document).remove(&request_id) {
+        if let Some(tombstone) = document.tombstones().remove(&request_id) {
             return Ok(Some(tombstone.reason));
         }
-        if let Some(record) = machine_records::machines(&document).get(&request_id) {
+        if let Some(record) = document.machines().get(&request_id) {
             if let Some(mark) = record.lifecycle.pending_removal() {
                 return Ok(Some(mark.reason.clone()));
             }

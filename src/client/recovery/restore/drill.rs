@@ -3,9 +3,8 @@
 use raptor_machines::ssh::shell::quote;
 use raptor_model::pool::POOL_COMPUTE_TYPE;
 use raptor_model::sections::CONFIG_SECTION;
-use raptor_model::{FieldChangeError, Name};
+use raptor_model::{ClusterRecords, FieldChangeError, Name};
 use raptor_planner::app_fields::IntentFields;
-use raptor_planner::services::deploy::deployed_app_records;
 use raptor_planner::services::desired::with_pre_start_jobs;
 use serde_json::{Value, json};
 
@@ -32,7 +31,7 @@ pub(super) fn drill_name(cluster: &Name) -> Name {
 /// from others.
 pub(super) fn disable_automation(
     session: &Session,
-    document: &mut Value,
+    document: &mut ClusterRecords,
 ) -> Result<(), CommandError> {
     // Hooks in the user's own configuration file would run too.
     let own = configuration::load_trusted(session, None)?.config.hooks;
@@ -42,13 +41,13 @@ pub(super) fn disable_automation(
 
 /// Stops every service and job in `document`. They have their real secrets, with which they could
 /// send e-mail or write to a production database.
-fn stop_all_services(document: &mut Value) -> Result<(), FieldChangeError> {
-    for (app, record) in deployed_app_records(document) {
+fn stop_all_services(document: &mut ClusterRecords) -> Result<(), FieldChangeError> {
+    for (app, record) in document.deployed_apps() {
         // A requested run of a job starts even if the job is stopped.
-        IntentFields(&app).job_triggers().unset().apply(document)?;
+        IntentFields(&app).job_triggers().unset().apply(document.raw_mut())?;
         for spec in record.all_specs() {
             for service in with_pre_start_jobs(spec).services.keys() {
-                IntentFields(&app).stopped().entry(service).set(&true).apply(document)?;
+                IntentFields(&app).stopped().entry(service).set(&true).apply(document.raw_mut())?;
             }
         }
     }
@@ -57,8 +56,11 @@ fn stop_all_services(document: &mut Value) -> Result<(), FieldChangeError> {
 
 /// Makes the changes of [`disable_automation`]. `own_hooks` are the names of local hooks, which it
 /// overrides.
-fn disable_in_document<'h>(document: &mut Value, own_hooks: impl Iterator<Item = &'h String>) {
-    let config = ensure_object(document, CONFIG_SECTION);
+fn disable_in_document<'h>(
+    document: &mut ClusterRecords,
+    own_hooks: impl Iterator<Item = &'h String>,
+) {
+    let config = ensure_object(document.raw_mut(), CONFIG_SECTION);
     if let Some(config) = config.as_object_mut() {
         config.remove("backup");
         // A drill must not wake anybody, and its heartbeat must not hide the death of the real
@@ -149,7 +151,7 @@ mod tests {
 
         stop_all_services(&mut document).unwrap();
 
-        let record = &deployed_app_records(&document)["shop"];
+        let record = &document.deployed_apps()["shop"];
         assert!(["web", "web.pre-start-1", "mailer"].iter().all(|name| record.is_stopped(name)));
         assert!(record.intent.job_triggers.is_empty());
     }

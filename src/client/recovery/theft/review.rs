@@ -12,10 +12,9 @@ use raptor_model::sections::{
     VOLUME_HISTORIES_SECTION,
 };
 use raptor_model::volume_history::Generation;
-use raptor_model::{FieldPath, NodeId, SecretOwner, Timestamp};
+use raptor_model::{ClusterRecords, FieldPath, NodeId, SecretOwner, Timestamp};
 use raptor_store::document::{AuthoredChange, Authorship};
 use serde::{Deserialize as _, Serialize};
-use serde_json::Value;
 
 /// The fields of a machine's record that make the members destroy it.
 const DESTRUCTIVE_FIELDS: [&str; 4] = ["expires_at", "removal", "evicted_for", "stopped_at"];
@@ -60,7 +59,7 @@ pub enum Remedy {
 
 /// The inputs for reviewing what stolen members have written to the document.
 pub(crate) struct Review<'r> {
-    pub document: &'r Value,
+    pub document: &'r ClusterRecords,
     pub authorship: &'r Authorship,
     pub stolen: &'r BTreeSet<NodeId>,
     /// The time of the theft. Earlier writes count as those of the rightful owner.
@@ -75,7 +74,7 @@ pub(crate) struct Review<'r> {
 /// The thief and the members that it admitted could forge this list. So the list only counts if
 /// another member wrote it, or `connected`, the member that the operator has chosen to use.
 pub(crate) fn reviewed_write_ids(
-    document: &Value,
+    document: &ClusterRecords,
     authorship: &Authorship,
     stolen: NodeId,
     connected: NodeId,
@@ -90,7 +89,8 @@ pub(crate) fn reviewed_write_ids(
         return BTreeSet::new();
     }
 
-    serde_json::from_value(document[MEMBERS_SECTION][&id]["reviewed"].clone()).unwrap_or_default()
+    serde_json::from_value(document.raw()[MEMBERS_SECTION][&id]["reviewed"].clone())
+        .unwrap_or_default()
 }
 
 /// Returns how many leading keys of `path` name a dangerous record, or `None` if `path` is not
@@ -154,7 +154,7 @@ impl Review<'_> {
                 return None;
             }
             [SECRETS_SECTION, name, ..] => {
-                let owner = &self.document[SECRETS_SECTION][name]["owner"];
+                let owner = &self.document.raw()[SECRETS_SECTION][name]["owner"];
                 let parsed = SecretOwner::deserialize(owner).unwrap_or(SecretOwner::Unknown);
                 if INTERNAL_SECRETS.contains(&name)
                     || (is_managed(name, &parsed) && self.is_certificate_key(name))
@@ -180,7 +180,7 @@ impl Review<'_> {
 
     fn is_certificate_key(&self, secret: &str) -> bool {
         let mut certificates =
-            self.document[CERTIFICATES_SECTION].as_object().into_iter().flatten();
+            self.document.raw()[CERTIFICATES_SECTION].as_object().into_iter().flatten();
         certificates.any(|(host, _)| private_key_secret_name(host) == secret)
     }
 
@@ -192,7 +192,7 @@ impl Review<'_> {
             return false;
         };
         let Some(entry) =
-            self.document[VOLUME_HISTORIES_SECTION][app]["histories"][key][section].get(id)
+            self.document.raw()[VOLUME_HISTORIES_SECTION][app]["histories"][key][section].get(id)
         else {
             return false;
         };
@@ -209,7 +209,7 @@ impl Review<'_> {
     /// Builds the finding for the `changes` to one record. Returns `None` if there are no changes.
     fn finding(&self, record: &[&str], changes: &[&AuthoredChange]) -> Option<Finding> {
         let path = record.iter().fold(FieldPath::root(), |path, key| path.join(*key));
-        let exists = path.value_in(self.document).is_some();
+        let exists = path.value_in(self.document.raw()).is_some();
         let remedy = if exists { self.remedy(record, changes) } else { Remedy::Check };
 
         let subject = self.subject(record, &path);
@@ -232,7 +232,7 @@ impl Review<'_> {
             // A member without a machine record has joined with a ticket.
             Remedy::Evict(node) => {
                 let mut machines =
-                    self.document[MACHINES_SECTION].as_object().into_iter().flatten();
+                    self.document.raw()[MACHINES_SECTION].as_object().into_iter().flatten();
                 !machines.any(|(_, machine)| machine["node"] == node.to_string())
             }
             // For a setting, the caller knows whether this host trusts it.
@@ -265,7 +265,7 @@ impl Review<'_> {
 
         let [MEMBERS_SECTION, id] = record else { return Remedy::Check };
         let Ok(node) = id.parse() else { return Remedy::Check };
-        let is_member = self.document[MEMBERS_SECTION][id]["evicted"] != true;
+        let is_member = self.document.raw()[MEMBERS_SECTION][id]["evicted"] != true;
         // A former member may have admitted others before it left.
         let was_admitted =
             changes.iter().any(|change| change.path == [MEMBERS_SECTION, id, "added_at"]);
@@ -276,7 +276,7 @@ impl Review<'_> {
     /// Names a record for the operator.
     fn subject(&self, record: &[&str], path: &FieldPath) -> String {
         let name = |section: &str, id: &str| {
-            self.document[section][id]["name"].as_str().unwrap_or(id).to_owned()
+            self.document.raw()[section][id]["name"].as_str().unwrap_or(id).to_owned()
         };
         match *record {
             [APPS_SECTION, app] => format!("the app {app}"),

@@ -3,11 +3,10 @@
 
 use data_encoding::HEXLOWER;
 use raptor_model::secret::POOL_SSH_KEY_SECRET;
-use raptor_model::{ClusterId, FieldChange, SecretOwner, SecretRecord, SshKey};
+use raptor_model::{ClusterId, ClusterRecords, FieldChange, SecretOwner, SecretRecord, SshKey};
 use raptor_planner::fields;
 use raptor_store::secrets::seal;
 use raptor_sys::clock::{self, RandomError, wall_clock};
-use serde_json::Value;
 use zeroize::Zeroizing;
 
 use crate::cluster_key::{self, ClusterKeyError, full_members};
@@ -93,7 +92,10 @@ impl Keyring {
     ///
     /// # Errors
     /// Fails if the value cannot be encrypted.
-    pub fn document_changes(&self, document: &Value) -> Result<Vec<FieldChange>, ClusterKeyError> {
+    pub fn document_changes(
+        &self,
+        document: &ClusterRecords,
+    ) -> Result<Vec<FieldChange>, ClusterKeyError> {
         let mut text = Zeroizing::new(format!("{}\n", self.comment));
         for seed in self.seeds() {
             HEXLOWER.encode_append(seed.as_slice(), &mut text);
@@ -121,7 +123,7 @@ impl Keyring {
 
 /// Returns the pool's current public key in `document` as a line for `authorized_keys`, or `None`
 /// if it has none.
-pub fn public_key(document: &Value) -> Option<String> {
+pub fn public_key(document: &ClusterRecords) -> Option<String> {
     let record = fields::secret(POOL_SSH_KEY_SECRET).get(document)?;
     cluster_key::public_key_in_record(&record).map(str::to_owned)
 }

@@ -220,7 +220,7 @@ impl Partition {
         self.receive(0, 1);
         let [(_, left), (_, right), ..] = &mut self.sides[..] else { unreachable!() };
         assert_eq!(left.digest(), right.digest());
-        assert_eq!(all_app_records(&left.value()), *Records::read(left).apps);
+        assert_eq!(left.value().all_apps(), *Records::read(left).apps);
         let stored = left.value()[APPS_SECTION][APP].clone();
         let merged = self.record(0);
 
