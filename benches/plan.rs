@@ -21,6 +21,7 @@ use raptor_planner::machines::fleet::reconcile;
 use raptor_planner::machines::fleet::sources::{MachineHostingCapacity, SourceSettings};
 use raptor_planner::machines::{FleetView, SeenMember};
 use raptor_planner::services::plan::{MemberView, MemberViews, ProgramState};
+use raptor_planner::services::trust::ReportTrust;
 use raptor_planner::services::{AppView, DrainState, ServiceTarget, Step, TaskState, TaskView};
 
 const MACHINES: u32 = 10_000;
@@ -129,6 +130,8 @@ fn fleet(nodes: &[NodeId]) -> FleetView {
 fn apps(nodes: &[NodeId]) -> (Vec<AppView>, MemberViews) {
     let member = |(number, node): (usize, &NodeId)| {
         let member = MemberView {
+            has_hanging_engine: false,
+            trust: ReportTrust::Current,
             rejects_tasks: false,
             role: Role::Full,
             name: format!("m{number}").parse().unwrap(),

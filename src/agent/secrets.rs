@@ -224,7 +224,7 @@ mod tests {
         }});
         let now = Timestamp::from_millis(5);
         let made = store_managed_secret_changes(
-            &document,
+            &document.clone().into(),
             "tls-a",
             "note",
             "key",
@@ -241,9 +241,15 @@ mod tests {
         assert_eq!(Decryptor::member(&full).open(current).unwrap().as_str(), "key");
         assert!(Decryptor::member(&worker).open(current).is_err());
         document["secrets"] = json!({ "tls-a": value });
-        let made =
-            store_managed_secret_changes(&document, "tls-a", "note", "new", String::new(), now)
-                .unwrap();
+        let made = store_managed_secret_changes(
+            &document.clone().into(),
+            "tls-a",
+            "note",
+            "new",
+            String::new(),
+            now,
+        )
+        .unwrap();
         let [owner, select, FieldChange::Set { path, .. }] = made.as_slice() else {
             panic!("{made:?}")
         };

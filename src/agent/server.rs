@@ -1,6 +1,7 @@
 //! Serves the agent's API on its unix socket, and the streams that other members open.
 
 pub(crate) mod access;
+mod app_commands;
 mod app_logs;
 mod apps;
 mod bans;

@@ -14,11 +14,13 @@ use hyper::Method;
 use raptor_model::lease::LeaseState;
 use raptor_model::snapshot::RepositoryReport;
 use raptor_model::{
-    ClusterRecords, Event, EventKind, Member, Name, NewEvent, NodeId, SchedulingStamp, Timestamp,
+    Attempt, ClusterRecords, Event, EventKind, Member, Name, NewEvent, NodeId, SchedulingStamp,
+    Timestamp,
 };
 use raptor_planner::host_groups::HostGroups;
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::services::Step;
+use raptor_planner::services::commands::AppCommand;
 use raptor_planner::services::evacuation::EvacuationPlan;
 use raptor_planner::services::member_report::{MemberReport, TaskAction};
 use raptor_planner::services::plan::MovePlan;
@@ -190,6 +192,8 @@ routes! {
     GET    "/v1/apps"                         ListApps => Vec<AppStatus>, QUICK;
     GET    "/v1/apps/watch"                   WatchApps => VersionedApps<Vec<AppStatus>>, WATCH;
     POST   "/v1/apps/{app}/plan"              PlanRequest => Vec<Step>, SLOW;
+    POST   "/v1/apps/{app}/changes"           AppCommand => CommandReceipt, SLOW;
+    POST   "/v1/apps/{app}/changes/preview"   PreviewCommand => WriteRequest, QUICK;
     GET    "/v1/apps/{app}/secrets"           GetAppSecrets => StoredSecrets, SLOW;
     POST   "/v1/apps/{app}/command"           CommandRequest => TaskCommand, SLOW;
     POST   "/v1/apps/{app}/run"               RunRequest => JsonLines<RunUpdate>, UNLIMITED;
@@ -407,6 +411,17 @@ pub struct HasSecondCopy {
 /// history of changes.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetAuthorship;
+
+/// The response to an [`AppCommand`], whose changes are then on the agent's disk.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct CommandReceipt {
+    /// The rollout that a deploy or a rollback has started.
+    pub attempt: Option<Attempt>,
+}
+
+/// Checks an [`AppCommand`], and responds with the write that it would make.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PreviewCommand(pub AppCommand);
 
 /// Requests the decrypted secrets that deploys of an app have stored.
 #[derive(Debug, Serialize, Deserialize)]

@@ -5,6 +5,7 @@
 
 mod app_secrets;
 pub mod change;
+mod commands;
 pub mod current;
 pub mod deploy;
 mod effects;
@@ -18,13 +19,14 @@ mod last_snapshot;
 mod live_merge;
 pub mod moves;
 mod project_directory;
+pub mod project_files;
 mod project_scan;
 mod project_upload;
 pub(crate) mod readiness;
 pub mod relocation;
 pub mod removal;
 pub(crate) mod reversion;
-pub mod rollout;
+pub mod rollback;
 mod rootless;
 pub(crate) mod safety_snapshots;
 mod secret_file;
@@ -50,9 +52,7 @@ pub(crate) fn reject_newer_app_records(
     is_selected: impl Fn(&str) -> bool,
 ) -> Result<(), CommandError> {
     let mut apps = document.deployed_apps().into_iter().filter(|(name, _)| is_selected(name));
-    match apps.find(|(_, app)| {
-        app.unreadable.is_some() || app.all_specs().count() < app.intent.revisions.len()
-    }) {
+    match apps.find(|(_, app)| !app.is_fully_readable()) {
         Some((name, _)) => Err(CommandError::user(format!(
             "raptor {RELEASE_VERSION} cannot read the whole definition of the app {name}, so nothing was changed"
         ))

@@ -14,8 +14,9 @@ use raptor_machines::config::{Home, identity_file};
 use raptor_machines::executor::backup_signing_key_change;
 use raptor_machines::recovery_key;
 use raptor_model::{
-    AppRecord, ClusterId, ClusterRecords, EventKind, FieldChange, FieldPath, Member, Name, NodeId,
-    Problem, Reason, SecretOwner, SecretRecord, Selector, Subject, SubjectKind,
+    AppRecord, ClusterId, ClusterRecords, EncryptedValue, EventKind, FieldChange, FieldPath,
+    Member, Name, NodeId, Problem, Reason, SecretOwner, SecretRecord, Selector, Subject,
+    SubjectKind,
 };
 use raptor_planner::fields;
 use raptor_planner::fields::RecoveryKeyRecord;
@@ -62,7 +63,21 @@ pub(crate) async fn with_encrypted_value<Content: AsRef<[u8]>>(
     content: impl FnOnce() -> Result<Content, CommandError>,
 ) -> Result<SecretRecord, CommandError> {
     let members = connection.client.members().await?;
-    let recipient_members = member_recipients(&members, name, &record.select);
+    record.values = encrypt(session, &members, document, name, &record.select, content)?;
+    Ok(record)
+}
+
+/// Encrypts the result of `content` for the `members` that match `select`, and for the recovery
+/// keys. Returns the one value of the secret `name`, by its new id.
+pub(crate) fn encrypt<Content: AsRef<[u8]>>(
+    session: &Session,
+    members: &[Member],
+    document: &ClusterRecords,
+    name: &Name,
+    select: &Selector,
+    content: impl FnOnce() -> Result<Content, CommandError>,
+) -> Result<BTreeMap<String, EncryptedValue>, CommandError> {
+    let recipient_members = member_recipients(members, name, select);
     let recovery = public_recovery_keys(document)?;
     if recipient_members.is_empty() && recovery.is_empty() {
         return Err(CommandError::user(
@@ -83,8 +98,7 @@ pub(crate) async fn with_encrypted_value<Content: AsRef<[u8]>>(
     let value = seal(content, recipient_members, &recovery, wall_clock(), &seed)
         .map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
     let id = clock::random_id().map_err(random_error)?;
-    record.values = [(id, value)].into();
-    Ok(record)
+    Ok([(id, value)].into())
 }
 
 /// Returns the full members for which the secret `name` is encrypted: those that are known to match
@@ -337,7 +351,7 @@ mod tests {
                 "user": {"note": "token"},
             },
         });
-        let users = |name: &str| users_of(&document, &name.parse().unwrap());
+        let users = |name: &str| users_of(&document.clone().into(), &name.parse().unwrap());
         assert_eq!(users("token"), ["the app shop", "artefacts.data.sealed_with"]);
         assert_eq!(users("vault"), ["artefacts.other.sealed_with"]);
         assert!(users("unused").is_empty());

@@ -30,7 +30,7 @@ use raptor_model::{
 use raptor_planner::fields;
 use raptor_planner::services::deletions::pending_deletions;
 use raptor_planner::services::deploy::change_to_record_leftover_data;
-use raptor_planner::services::history_changes::{DeletedVolume, HistoryChangeBuilder};
+use raptor_planner::services::history_changes::DeletedVolume;
 use raptor_planner::services::replication::{VolumeGroup, is_kept_with_copies, kept_volume_groups};
 use raptor_planner::services::volumes::{
     AppVolume, app_data_locations, app_volumes, project_volume_name,
@@ -75,16 +75,11 @@ pub(crate) fn volumes_exclusive_to_app(
     own
 }
 
-/// Returns the change that records which `volumes` the removal of `app` is going to delete, or
-/// `None` for an unknown app. Every removal writes this change, so that a removal without
-/// `--volumes` cancels an earlier deletion.
-pub(crate) fn pending_deletions_change(
-    apps: &AppRecords,
-    app: &str,
+/// Returns the document's records of the `volumes` that a removal is going to delete.
+pub(crate) fn planned_deletions(
     volumes: &[VolumeReport],
     members: &[Member],
-) -> Option<FieldChange> {
-    let record = apps.get(app)?;
+) -> Vec<PendingDeletion> {
     let mut pending = Vec::new();
     for volume in volumes {
         if let Some(member) =
@@ -98,7 +93,7 @@ pub(crate) fn pending_deletions_change(
             });
         }
     }
-    Some(HistoryChangeBuilder { app, record }.set_pending_deletions(&pending))
+    pending
 }
 
 /// Returns the volumes of `app` that an interrupted `service rm --volumes` has left behind. `apps`
@@ -167,17 +162,6 @@ volume.target, volume.service
         }
     }
     sentences
-}
-
-/// Returns the changes that mark the machines which keep data of `app` after its removal, so that
-/// no rule destroys them.
-pub(crate) fn kept_data_mark_changes(document: &ClusterRecords, app: &str) -> Vec<FieldChange> {
-    let apps = document.deployed_apps();
-    let Some(record) = apps.get(app) else { return Vec::new() };
-    app_data_locations(app, record)
-        .into_iter()
-        .filter_map(|(node, name)| record_left_data(document, node, &name, app))
-        .collect()
 }
 
 /// Returns the change that records that `app` has left the data `name` on the machine of `node`.

@@ -177,7 +177,7 @@ mod tests {
         assert!(line.starts_with("ssh-ed25519 ") && line.ends_with(" cluster-ssh"), "{line}");
         assert!(!line.contains(secret.lines().nth(1).unwrap()));
         let document = json!({"secrets": {"cluster-ssh": created}});
-        assert_eq!(public_key_in_document(&document).as_deref(), Some(line));
+        assert_eq!(public_key_in_document(&document.clone().into()).as_deref(), Some(line));
         // An invalid key of a member must not be used.
         let mut wrong = created.clone();
         let value = wrong.values.values_mut().next().unwrap();
@@ -196,7 +196,7 @@ mod tests {
         });
         let mut document = json!({"members": members});
         let now = Timestamp::from_millis(10_000_000);
-        let created = renewal_change_if_due(&document, now).unwrap();
+        let created = renewal_change_if_due(&document.clone().into(), now).unwrap();
         let Some(FieldChange::Set { path, value }) = created else { panic!("none is made") };
         assert_eq!(path.to_string(), "secrets.cluster-ssh");
         let first: SecretRecord = serde_json::from_value(value.clone()).unwrap();
@@ -205,16 +205,16 @@ mod tests {
         assert_eq!(recipients.keys().collect::<Vec<_>>(), [&full]);
         document["secrets"] = json!({ "cluster-ssh": value });
         let later = now.after(REPLACE_AFTER);
-        assert!(renewal_change_if_due(&document, later).unwrap().is_none());
+        assert!(renewal_change_if_due(&document.clone().into(), later).unwrap().is_none());
         document["secrets"]["cluster-ssh"]["values"][&id]["exposed"] =
             json!({gone.to_string(): {"name": "m", "value": id, "reason": "r", "at": now}});
-        let created = renewal_change_if_due(&document, later).unwrap();
+        let created = renewal_change_if_due(&document.clone().into(), later).unwrap();
         let Some(FieldChange::Set { path, .. }) = created else { panic!("none is made") };
         let path = path.to_string();
         assert!(path.starts_with("secrets.cluster-ssh.values.") && !path.ends_with(&id), "{path}");
         document["secrets"]["cluster-ssh"] = json!({"values": 7});
         assert!(
-            renewal_change_if_due(&document, later).unwrap().is_none(),
+            renewal_change_if_due(&document.clone().into(), later).unwrap().is_none(),
             "it is a later build's"
         );
     }

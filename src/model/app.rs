@@ -202,6 +202,11 @@ impl AppRecord {
         self.intent.desired.is_empty()
     }
 
+    /// Returns whether this version of raptor can parse the record and all its revisions.
+    pub fn is_fully_readable(&self) -> bool {
+        self.unreadable.is_none() && self.all_specs().count() == self.intent.revisions.len()
+    }
+
     /// Returns the owner of `key`, unless this app has that key only for an exclusive service.
     pub fn owner_of_data(&self, key: &DataKey) -> Option<NodeId> {
         let (own_key, owner) = self.owners.get_key_value(key)?;
@@ -316,6 +321,21 @@ pub struct AttemptFailure {
     pub service: String,
     /// The cause, as a message for users.
     pub reason: String,
+    /// Whether no member could run the service at all, so that no task of it has failed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_no_member: bool,
+}
+
+impl AttemptFailure {
+    /// Creates the failure of a service that members could have run.
+    pub fn new(service: &str, reason: String) -> Self {
+        Self { service: service.to_owned(), reason, has_no_member: false }
+    }
+
+    /// Creates the failure of a service that no member can run.
+    pub fn without_member(service: &str, reason: String) -> Self {
+        Self { has_no_member: true, ..Self::new(service, reason) }
+    }
 }
 
 impl fmt::Display for AttemptFailure {

@@ -489,9 +489,9 @@ mod tests {
         let node = key(1).node_id();
         let document = json!({"members": {node.to_string(): {"name": 7, "stolen": true}}});
 
-        assert!(members().entries(&document).is_empty());
-        assert_eq!(member(node).name().get(&document), None);
-        assert!(member(node).stolen().is_true(&document));
-        assert!(!member(node).evicted().is_true(&document));
+        assert!(members().entries(&document.clone().into()).is_empty());
+        assert_eq!(member(node).name().get(&document.clone().into()), None);
+        assert!(member(node).stolen().is_true(&document.clone().into()));
+        assert!(!member(node).evicted().is_true(&document.clone().into()));
     }
 }

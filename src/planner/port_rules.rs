@@ -110,12 +110,11 @@ pub fn restore_changes(document: &ClusterRecords) -> Vec<FieldChange> {
     changes
 }
 
-/// Returns the changes after which the rules of former members no longer apply to `app`. `document`
-/// must contain [`SECTIONS`].
-pub fn release_changes(document: &ClusterRecords, app: &str) -> Vec<FieldChange> {
+/// Returns the changes after which the rules of the `former` members no longer apply to `app`.
+pub(crate) fn release_changes(former: &[FormerRules], app: &str) -> Vec<FieldChange> {
     let prefix = format!("{app}/");
     let mut changes = Vec::new();
-    for FormerRules { path, recorded, .. } in former_rules(document) {
+    for FormerRules { path, recorded, .. } in former {
         let mut services = recorded.services.clone();
         services.retain(|service| !service.starts_with(&prefix));
         if services != recorded.services {
@@ -192,18 +191,18 @@ mod tests {
         });
 
         let expected = ["a", "b", "d"].map(|node| format!("former_port_rules.{node}"));
-        assert_eq!(describe(&restore_changes(&document)), expected);
+        assert_eq!(describe(&restore_changes(&document.clone().into())), expected);
     }
 
     #[test]
     fn release_spares_other_apps_and_the_rules_of_current_members() {
         let document = json!({"members": {"a": member("a", false), "b": member("b", true)}});
 
-        let changes = release_changes(&document, "shop");
+        let changes = release_changes(&former_rules(&document.clone().into()), "shop");
 
         assert_eq!(describe(&changes), ["members.b.filtered_services"]);
         let FieldChange::Set { value, .. } = &changes[0] else { panic!() };
         assert_eq!(*value, json!(["shopping/web"]));
-        assert_eq!(release_changes(&document, "blog"), []);
+        assert_eq!(release_changes(&former_rules(&document.clone().into()), "blog"), []);
     }
 }

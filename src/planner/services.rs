@@ -5,6 +5,7 @@
 pub mod app_files;
 pub mod build_platform;
 pub mod changes;
+pub mod commands;
 pub mod deletions;
 pub mod deploy;
 pub mod desired;

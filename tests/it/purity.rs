@@ -7,7 +7,10 @@ use std::path::{Path, PathBuf};
 use crate::source;
 
 /// Crates and modules that make decisions and do no I/O.
-const PURE: [&str; 14] = [
+const PURE: [&str; 17] = [
+    "src/client/apps/app_secrets",
+    "src/client/apps/deploy/draft",
+    "src/client/apps/deploy/plan",
     "src/client/doctor/diagnosis",
     "src/client/doctor/firewall",
     "src/cli/web/board",

@@ -578,7 +578,7 @@ impl Cluster {
         let mut document = lock(&self.document);
         change(&mut document);
         for member in &self.members {
-            let records = document.deployed_apps();
+            let records = ClusterRecords::from(document.clone()).deployed_apps();
             let all = (0..self.members.len()).map(|index| self.attributes(index));
             let workers = all.filter(|member| member.role == Role::Worker);
             let grants = workers.map(|worker| (worker.id, Grant::of(&worker, &records)));
@@ -594,7 +594,9 @@ impl Cluster {
 
     /// Makes a member the owner of the volume `shop_data`.
     pub(crate) async fn give_volume_to(&self, index: usize) {
-        let record = lock(&self.document).deployed_app("shop").unwrap_or_default();
+        let record = ClusterRecords::from(lock(&self.document).clone())
+            .deployed_app("shop")
+            .unwrap_or_default();
         let history = HistoryChangeBuilder { app: "shop", record: &record };
         let changes =
             Vec::from_iter(history.set_owner(&"shop_data".into(), self.members[index].id));
@@ -643,7 +645,7 @@ impl Cluster {
     }
 
     pub(crate) fn record(&self, app: &str) -> Arc<AppRecord> {
-        lock(&self.document).deployed_apps()[app].clone()
+        ClusterRecords::from(lock(&self.document).clone()).deployed_apps()[app].clone()
     }
 
     pub(crate) fn is_deployed(&self, app: &str) -> bool {

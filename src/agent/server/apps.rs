@@ -472,6 +472,7 @@ fn status(
         pace: if is_current && state != AppState::Unreachable { report.pace } else { Pace::AtRest },
         error,
         failed_service: failure.map(|failure| failure.service.clone()),
+        has_no_member: failure.is_some_and(|failure| failure.has_no_member),
         log: if failure.is_some() { report.log.clone() } else { Vec::new() },
         revision: report.revision.clone(),
         services: if state == AppState::Unreachable {
@@ -541,6 +542,7 @@ fn removal_status(app: &str, report: &AppReport, reports: &AppReports) -> AppSta
         pace: Pace::AtRest,
         error: None,
         failed_service: None,
+        has_no_member: false,
         log: Vec::new(),
         revision: report.revision.clone(),
         services: report.services.clone(),

@@ -54,8 +54,8 @@ use crate::peers::client::with_timeout;
 use crate::ring::{self, RingContext};
 use crate::server::context::AgentContext;
 use crate::server::{
-    access, apps, bans, evacuation, exec, files, fleet, remote_access, snapshots, usage, volumes,
-    watch,
+    access, app_commands, apps, bans, evacuation, exec, files, fleet, remote_access, snapshots,
+    usage, volumes, watch,
 };
 
 /// How long another member may take to send the head of a request.
@@ -72,6 +72,7 @@ static ROUTER: LazyLock<Router> = LazyLock::new(|| {
         event_loop_routes,
         routes,
         apps::routes,
+        app_commands::routes,
         feature_routes,
         evacuation::routes,
         exec::routes,

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, value_parser};
 use raptor_client::apps::current;
-use raptor_client::apps::deploy::LocalProjectFiles;
+use raptor_client::apps::project_files::LocalProjectFiles;
 use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::input_file::InputFile;
 use raptor_client::session::Session;

@@ -6,8 +6,9 @@ use std::fmt::Write as _;
 use std::rc::Rc;
 
 use clap::Args;
-use raptor_client::apps::deploy::{DeployPlan, Deployed, FailureKind, LocalProjectFiles};
-use raptor_client::apps::rollout::{self, PendingDeploy, Rollout};
+use raptor_client::apps::deploy::report::{DeployPlan, Deployed, FailureKind};
+use raptor_client::apps::deploy::{Deployment, Rollout, prepare};
+use raptor_client::apps::project_files::LocalProjectFiles;
 use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::interrupt::Interrupt;
 use raptor_client::network::port_check::firewall_caveat;
@@ -101,20 +102,19 @@ pub(super) async fn deploy_parsed_project<'a>(
     if !reading.errors.is_empty() {
         return Ok(InvalidComposeReport::of(&reading).into());
     }
-    let pending = match Box::pin(rollout::prepare(globals, reading, only, is_named)).await? {
+    let deployment = match Box::pin(prepare(globals, reading, only, is_named)).await? {
         Rollout::Unchanged(deployed) => return Ok(Outcome::from(*deployed)),
-        Rollout::Needed(pending) => Rc::<PendingDeploy>::from(pending),
+        Rollout::Needed(deployment) => Rc::<Deployment>::from(deployment),
     };
-    let planned = Rc::clone(&pending);
+    let planned = Rc::clone(&deployment);
     Ok(Outcome::change_with_lazy_plan(
         async move {
-            let plan = planned.deployment.plan().await?;
-            let failure = rollout::predicted_failure(globals, &planned.deployment, &plan).await?;
-            Ok(Outcome::plan(PlanWithRisks { plan, risks: planned.risks.clone() }, failure))
+            let (plan, failure) = planned.dry_run(globals).await?;
+            Ok(Outcome::plan(PlanWithRisks { plan, risks: planned.risks().to_vec() }, failure))
         },
         async move {
-            globals.remark(summary(&pending.deployment.plan_without_steps()).trim_end());
-            Ok(rollout::perform(globals, &pending, detach, &interrupt).await?.into())
+            globals.remark(summary(deployment.summary()).trim_end());
+            Ok(deployment.perform(globals, detach, &interrupt).await?.into())
         },
     ))
 }

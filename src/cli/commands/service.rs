@@ -6,14 +6,15 @@ use clap::{Args, Subcommand};
 use raptor_api::request::ListCertificates;
 use raptor_api::{ApiClient, CertificateStatus};
 use raptor_client::apps::change::{
-    Rollback, RolledBack, ServiceChanged, ServiceWrite, checked_replicas, prepare_restart,
-    prepare_scale, prepare_start, prepare_stop,
+    ServiceChanged, ServiceWrite, checked_replicas, prepare_restart, prepare_scale, prepare_start,
+    prepare_stop,
 };
 use raptor_client::apps::history::{HistoryRow, history};
 use raptor_client::apps::relocation::{self, Relocation};
 use raptor_client::apps::removal::{
     AppRemoved, OwnVolumes, RemovalPlan, check_removable, plan_removal,
 };
+use raptor_client::apps::rollback::{Rollback, RolledBack};
 use raptor_client::apps::unreachable::UnconfirmedMembers;
 use raptor_client::apps::{CURRENT_APP, ServiceSelector, check_app_exists, check_tasks_known};
 use raptor_client::certificates::{renewal_write, root_certificate_pem};
@@ -271,13 +272,18 @@ pub async fn run(
         }
         ServiceCommand::Exec(arguments) => session::exec(globals, runner.client, &apps, arguments),
         ServiceCommand::Restart(arguments) => {
-            Ok(runner.change(globals, prepare_restart(arguments.target.find_service(&apps)?)?))
+            let write =
+                prepare_restart(&runner.client, arguments.target.find_service(&apps)?).await?;
+            Ok(runner.change(globals, write))
         }
         ServiceCommand::Stop(arguments) => {
-            Ok(runner.change(globals, prepare_stop(arguments.target.find_service(&apps)?)))
+            let write = prepare_stop(&runner.client, arguments.target.find_service(&apps)?).await?;
+            Ok(runner.change(globals, write))
         }
         ServiceCommand::Start(arguments) => {
-            Ok(runner.change(globals, prepare_start(arguments.target.find_service(&apps)?)?))
+            let write =
+                prepare_start(&runner.client, arguments.target.find_service(&apps)?).await?;
+            Ok(runner.change(globals, write))
         }
         ServiceCommand::Scale(ScaleArguments { target: (target, count) }) => {
             let write = prepare_scale(&runner.client, target.find_service(&apps)?, count).await?;

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use raptor_api::WriteRequest;
 use raptor_client::apps::change::{
-    AppService, Rollback, ServiceWrite, checked_replicas, prepare_restart, prepare_scale,
+    AppService, ServiceWrite, checked_replicas, prepare_restart, prepare_scale,
 };
+use raptor_client::apps::rollback::Rollback;
 use raptor_client::apps::{ServiceSelector, check_app_exists};
 use raptor_client::confirm::risk_question;
 use raptor_client::connect::agent::Connection;
@@ -190,7 +191,11 @@ async fn dispatch(context: &ActionContext, action: Action) -> ActionResult {
         Action::Recover { volume } => recover(context, volume).await,
         Action::Restart { app, service } => {
             let apps = connection.client.apps().await?;
-            change(context, prepare_restart(find_service(&apps, &app, &service)?)?).await
+            change(
+                context,
+                prepare_restart(&connection.client, find_service(&apps, &app, &service)?).await?,
+            )
+            .await
         }
         Action::Scale { app, service, replicas } => {
             let replicas = checked_replicas(replicas)
@@ -258,7 +263,7 @@ async fn roll_back(context: &ActionContext, app: String, revision: Option<String
         return Ok(plan);
     }
 
-    rollback.write(session, &connection.client, &interrupt_channel().1).await?;
+    let attempt = rollback.write(session, &connection.client, &interrupt_channel().1).await?;
     let response = in_progress_response(&rollback.request);
 
     // The web UI shows the progress by itself, but the outcome must still be recorded in the
@@ -266,7 +271,9 @@ async fn roll_back(context: &ActionContext, app: String, revision: Option<String
     let client = connection.client.clone();
     let session = session.clone();
     spawn(async move {
-        rollback.wait_and_record(&session, &client, &NoProgress, &interrupt_channel().1).await
+        rollback
+            .wait_and_record(&session, &client, &attempt, &NoProgress, &interrupt_channel().1)
+            .await
     });
     Ok(response)
 }

@@ -5,8 +5,8 @@
 //! every revision finds its own values after a rollback or a merge.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use raptor_api::request::GetAppSecrets;
 use raptor_compose::ParsedProject;
 use raptor_gateway::check_certificate;
 use raptor_machines::cluster_key::full_members;
@@ -15,21 +15,13 @@ use raptor_model::route_options::BasicAuth;
 use raptor_model::sealed::SealedValues;
 use raptor_model::secret::access_denial_reason;
 use raptor_model::service::{HttpRoute, Placement};
-use raptor_model::{
-    AppSpec, ClusterRecords, FieldChange, Name, Purpose, SecretOwner, SecretRecord, SecretRecords,
-    ServiceSpec,
-};
-use raptor_planner::fields;
+use raptor_model::{AppSpec, ClusterRecords, Name, SecretRecords, ServiceSpec};
 use raptor_store::secrets::AppKey;
 use raptor_store::secrets::names::{SECRET_ID_SIZE, compose_secret_name, secret_name_with_id};
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use crate::apps::reject_newer_app_records;
-use crate::connect::agent::Connection;
 use crate::error::CommandError;
-use crate::secrets;
-use crate::session::Session;
 
 /// The maximum number of encrypted keys that one deploy adds. Each new secret has one key for each
 /// full member, and this many keys take up half of the deploy's single write.
@@ -37,6 +29,7 @@ const MAX_RECIPIENT_KEYS: usize = 1000;
 
 /// The secrets of one app during a deploy: those that the cluster has, and those that the deploy
 /// will add.
+#[derive(Clone)]
 pub struct AppSecrets {
     app: String,
     /// The number of full members, each of which can decrypt every secret.
@@ -46,7 +39,7 @@ pub struct AppSecrets {
     /// The records of all secrets in the cluster, including those of other apps.
     records: SecretRecords,
     /// The revisions that the document still has, with the current revisions first.
-    kept: Vec<AppSpec>,
+    kept: Arc<Vec<AppSpec>>,
     /// The decrypted values of the app's existing secrets, by name. Secrets that cannot be
     /// decrypted are missing.
     stored: BTreeMap<String, Zeroizing<String>>,
@@ -55,61 +48,31 @@ pub struct AppSecrets {
 }
 
 impl AppSecrets {
-    /// Fetches the key and the existing secrets of `app`. Fails if the connected member is a
-    /// worker.
-    pub async fn load(
-        session: &Session,
-        connection: &Connection,
-        document: &ClusterRecords,
+    /// Starts with the secrets that `app` has in `document`. `stored` has their decrypted values.
+    pub fn new(
         app: &str,
-    ) -> Result<Self, CommandError> {
-        if !connection.status.role.may(Purpose::ServeOperator) {
-            let error = CommandError::user(format!(
-                "{} is a worker, and cannot deploy",
-                connection.status.name
-            ));
-            return Err(
-                error.with_hint("run this command on a full member, or select one with --connect")
-            );
-        }
-
-        reject_newer_app_records(document, |name| name == app)?;
-        let response = connection.client.call(&GetAppSecrets { app: app.to_owned() }).await?;
-        let key = AppKey::from_text(&response.key)
-            .ok_or_else(|| CommandError::bug("the app has no key"))?;
-        let mut stored: BTreeMap<_, _> =
-            response.values.into_iter().map(|(name, text)| (name, Zeroizing::new(text))).collect();
-
-        let records = document.secrets();
-        let decrypt = secrets::decryptor(session, document, connection.status.cluster_id)?;
-        for (name, _) in records.iter().filter(|(_, record)| record.app() == Some(app)) {
-            if !stored.contains_key(name.as_str())
-                && let Ok(text) = decrypt(name.as_str())
-            {
-                stored.insert(name.to_string(), text);
-            }
-        }
-
+        key: AppKey,
+        stored: BTreeMap<String, Zeroizing<String>>,
+        document: &ClusterRecords,
+    ) -> Self {
         let record = document.deployed_app(app).unwrap_or_default();
-        let kept = record.current_specs().chain(record.all_specs()).cloned().collect();
-        let recipient_count = full_members(document).len();
-        Ok(Self {
+        Self {
             app: app.to_owned(),
-            recipient_count,
+            recipient_count: full_members(document).len(),
             key,
-            records,
-            kept,
+            records: document.secrets(),
+            kept: Arc::new(record.current_specs().chain(record.all_specs()).cloned().collect()),
             stored,
             new: BTreeMap::new(),
-        })
+        }
     }
 
-    /// Chooses a value-dependent name for each secret of the Compose file, and makes the services
-    /// and routes in `reading` refer to those names.
+    /// Chooses a value-dependent name for each secret of the Compose file. Returns the app of
+    /// `reading`, with its services and routes referring to those names.
     pub fn name_compose_secrets(
         &mut self,
-        reading: &mut ParsedProject,
-    ) -> Result<(), CommandError> {
+        reading: &ParsedProject,
+    ) -> Result<AppSpec, CommandError> {
         check_route_secrets(reading)?;
 
         let stored: BTreeMap<&str, &str> =
@@ -121,7 +84,8 @@ impl AppSecrets {
             chosen.insert(new.name.clone(), name.to_string());
         }
 
-        for service in reading.app.services.values_mut() {
+        let mut app = reading.app.clone();
+        for service in app.services.values_mut() {
             let routes = service.ports.iter_mut().filter_map(|port| port.http.as_mut());
             let files = service.secrets.iter_mut().map(|mount| &mut mount.secret);
             for secret in files.chain(routes.flat_map(HttpRoute::secrets_mut)) {
@@ -130,21 +94,31 @@ impl AppSecrets {
                 }
             }
         }
-        Ok(())
+        Ok(app)
     }
 
-    /// Returns the key that encrypts the app's project files, and records the name of its secret in
-    /// `spec`. The key of an earlier revision is reused, so that unchanged files need no new
-    /// upload.
-    pub fn ensure_project_files_key(&mut self, spec: &mut AppSpec) -> AppKey {
+    /// Returns the key that encrypts the app's project files. The key of an earlier revision is
+    /// reused, so that unchanged files need no new upload.
+    pub fn project_files_key(&self) -> AppKey {
         let mut kept =
             self.kept.iter().filter_map(|spec| self.stored.get(spec.files_key.as_ref()?));
-        let key = kept
-            .find_map(|text| AppKey::from_text(text))
-            .unwrap_or_else(|| self.key.derive("files"));
-        spec.files_key =
-            Some(self.add("files", &key.keyed_hash::<SECRET_ID_SIZE>(b"name"), key.to_text()));
-        key
+        kept.find_map(|text| AppKey::from_text(text)).unwrap_or_else(|| self.key.derive("files"))
+    }
+
+    /// Adds the secret with [`Self::project_files_key`], and returns its name.
+    pub fn add_project_files_key(&mut self) -> String {
+        let key = self.project_files_key();
+        self.add("files", &key.keyed_hash::<SECRET_ID_SIZE>(b"name"), key.to_text())
+    }
+
+    /// Returns the values that `spec` needs and the cluster does not have yet, by secret name.
+    pub fn missing_values(&self, spec: &AppSpec) -> BTreeMap<Name, Zeroizing<String>> {
+        let needed = spec.secrets();
+        let mut values = self.new.clone();
+        values.retain(|name, text| {
+            needed.contains(name.as_str()) && self.stored.get(name.as_str()) != Some(text)
+        });
+        values
     }
 
     /// Moves the sensitive settings of the services in `only` (of all services if it is empty) out
@@ -252,45 +226,6 @@ impl AppSecrets {
         name.to_string()
     }
 
-    /// Returns the document changes that store the secrets which `spec` needs and the cluster does
-    /// not have yet.
-    pub async fn changes_to_store_new(
-        &self,
-        session: &Session,
-        connection: &Connection,
-        document: &ClusterRecords,
-        spec: &AppSpec,
-    ) -> Result<Vec<FieldChange>, CommandError> {
-        let needed = spec.secrets();
-        let mut changes = Vec::new();
-        for (name, text) in self.new.iter().filter(|(name, _)| needed.contains(name.as_str())) {
-            if self.stored.get(name.as_str()) != Some(text) {
-                let record = SecretRecord {
-                    owner: SecretOwner::App(self.app.clone()),
-                    note: format!("of the app {}", self.app),
-                    ..SecretRecord::default()
-                };
-                let value = || Ok(text.clone());
-                changes.push(
-                    secrets::encrypted_change(session, connection, document, name, record, value)
-                        .await?,
-                );
-            }
-        }
-        crate::apps::secret_file::check_total_size(&changes)?;
-        Ok(changes)
-    }
-
-    /// Returns the document changes that delete the app's secrets which neither `spec` nor an
-    /// earlier revision uses.
-    pub fn changes_to_delete_unused(&self, spec: &AppSpec) -> Vec<FieldChange> {
-        let needed: BTreeSet<&str> =
-            self.kept.iter().chain([spec]).flat_map(AppSpec::secrets).collect();
-        let own = self.records.iter().filter(|(_, record)| record.app() == Some(&self.app));
-        let unused = own.filter(|(name, _)| !needed.contains(name.as_str()));
-        unused.map(|(name, _)| fields::secret(name.as_str()).unset()).collect()
-    }
-
     /// Returns the names of the secrets whose values this deploy provides.
     pub fn provided_names(&self) -> BTreeSet<String> {
         self.new.keys().map(Name::to_string).collect()
@@ -348,7 +283,6 @@ fn check_route_secrets(reading: &ParsedProject) -> Result<(), CommandError> {
 
 #[cfg(test)]
 mod tests {
-    use raptor_planner::services::deploy;
 
     use super::*;
 
@@ -368,7 +302,7 @@ mod tests {
         secrets.stored.extend(new.into_iter().map(|(name, text)| (name.to_string(), text)));
         let names: Vec<String> =
             spec.services.values().filter_map(|service| service.sealed.clone()).collect();
-        secrets.kept.insert(0, spec.clone());
+        Arc::make_mut(&mut secrets.kept).insert(0, spec.clone());
         spec.unseal("s299", &secrets.stored[&names[299]]);
         assert_eq!(spec.services["s299"].environment["WORD"], "299");
         names
@@ -381,7 +315,7 @@ mod tests {
             recipient_count: 100,
             key: AppKey::new(b"key", "shop"),
             records: SecretRecords::new(),
-            kept: Vec::new(),
+            kept: Arc::default(),
             stored: BTreeMap::new(),
             new: BTreeMap::new(),
         };

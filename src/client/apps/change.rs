@@ -1,8 +1,7 @@
-//! Changes an app that is deployed: restarts, stops, starts or scales a service, or rolls the app
-//! back.
+//! Restarts, stops, starts or scales a service of a deployed app.
 //!
-//! Each change is first built as a value, whose `request` field serves as its plan, and is
-//! performed afterwards. A change asks about its risks right before it is written.
+//! The agent checks each change first, and its preview serves as the plan. A change asks about its
+//! risks right before it is sent.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,33 +9,25 @@ use std::time::Duration;
 
 use raptor_api::{ApiClient, WriteRequest};
 use raptor_model::limits::REPLICAS_MAX;
-use raptor_model::{
-    AppRecord, Attempt, DeployRecord, EventKind, FieldChange, JobState, NodeId, Progress, Revision,
-    Timestamp,
-};
-use raptor_planner::app_fields::{IntentFields, ObservedFields};
-use raptor_planner::services::deploy;
-use raptor_planner::services::deploy::jobs::{trigger_cancellation_changes, trigger_changes};
-use raptor_planner::services::deploy::outcome::DeployResult;
+use raptor_model::{AppRecord, EventKind, JobState, NodeId, Timestamp};
+use raptor_planner::services::commands::{AppChange, AppCommand, ServiceAction};
 use raptor_planner::services::desired::min_ready_time;
 use raptor_planner::services::status::{AppStatus, ServiceReport};
 use raptor_planner::services::survey::shared_writes_after_scaling;
-use raptor_sys::clock::{self, wall_clock};
+use raptor_sys::clock;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use crate::apps::deploy::follow_attempt;
 use crate::apps::readiness::{Readiness, WatchedTasks};
-use crate::apps::reversion::Reversion;
 use crate::apps::unreachable::UnconfirmedMembers;
 use crate::apps::waiting::{
     CHANGE_TIMEOUT, WaitOutcome, interrupted_error, wait_for_app, wait_while_advancing,
 };
-use crate::apps::{check_tasks_known, exposure, jobs};
+use crate::apps::{check_tasks_known, commands, jobs};
 use crate::confirm::{Consent, Risk, confirm_risks};
 use crate::error::{CommandError, ErrorKind};
 use crate::interrupt::Interrupt;
-use crate::journal::{self, AuditEvent, operator_name};
+use crate::journal::{self, AuditEvent};
 use crate::session::Session;
 
 const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -50,23 +41,12 @@ pub fn qualified_service_name(target: AppService<'_>) -> String {
     format!("{}/{}", app.app, service.service)
 }
 
-/// The words that describe a change of a service, as in "scale shop/web to 3 tasks".
-#[derive(Clone, Copy)]
-pub(crate) struct ChangeWording<'a> {
-    /// The verb for the plan, such as "scale".
-    pub(crate) verb: &'a str,
-    /// The verb for the journal, such as "scaled".
-    pub(crate) past_tense: &'a str,
-    /// The text that follows the name of the service, such as " to 3 tasks". It may be empty.
-    pub(crate) suffix: &'a str,
-}
-
-/// A change of one service: a write to the document, and the condition under which the write has
-/// taken effect.
+/// A change of one service, and the condition under which it has taken effect.
 pub struct ServiceWrite {
     app: String,
     service: String,
-    /// The write to the document, which a dry run shows as the plan.
+    command: AppCommand,
+    /// The write that the agent would make, which a dry run shows as the plan.
     pub request: WriteRequest,
     /// The effects of the change that `--yes` does not confirm.
     pub risks: Vec<Risk>,
@@ -88,58 +68,52 @@ pub struct ServiceWrite {
 }
 
 impl ServiceWrite {
-    /// Prepares to write `change`, which has taken effect as soon as a report of the service passes
-    /// `is_done`.
-    pub(crate) fn new(
+    /// Lets the agent check `action`, which has taken effect as soon as a report of the service
+    /// passes `is_done`. `event` describes it for the journal.
+    pub(crate) async fn prepare(
+        client: &ApiClient,
         target: AppService<'_>,
-        wording: ChangeWording<'_>,
-        change: FieldChange,
+        action: ServiceAction,
+        event: &str,
         is_done: impl Fn(&ServiceReport) -> bool + Send + Sync + 'static,
-    ) -> Self {
+    ) -> Result<Self, CommandError> {
         let (app, service) = target;
-        let ChangeWording { verb, past_tense, suffix } = wording;
-        let name = qualified_service_name(target);
-        let request =
-            WriteRequest { note: format!("{verb} {name}{suffix}"), changes: vec![change] };
+        let command = commands::new(
+            &app.app,
+            AppChange::Service { service: service.service.clone(), action },
+        );
         let is_dropped_job = service.job.is_some() && service.desired_replicas() == Some(0);
 
-        Self {
+        Ok(Self {
             app: app.app.clone(),
             service: service.service.clone(),
-            request,
+            request: commands::preview(client, &command).await?,
+            command,
             risks: Vec::new(),
-            event: AuditEvent::new(
-                EventKind::Deploy,
-                &app.app,
-                &format!("{past_tense} {name}{suffix}"),
-            ),
+            event: AuditEvent::new(EventKind::Deploy, &app.app, event),
             remark: None,
             trigger: None,
             dropped_job: is_dropped_job.then(|| service.clone()),
             before: service.clone(),
             watched: None,
             is_done: Box::new(is_done),
-        }
+        })
     }
 
-    /// Writes the change and its journal event, without waiting for the effect.
+    /// Sends the change and records it in the journal, without waiting for the effect.
     ///
     /// # Errors
     ///
     /// Fails if the user does not accept a risk, or if the agent is unreachable or rejects the
-    /// write.
+    /// change.
     pub async fn write(&self, session: &Session, client: &ApiClient) -> Result<(), CommandError> {
         confirm_risks(session, &self.risks).await?;
         if let Some(remark) = &self.remark {
             session.note(remark);
         }
-        Ok(journal::write_document_audited(
-            session,
-            client,
-            &self.request,
-            Some(self.event.clone()),
-        )
-        .await?)
+        client.call(&self.command).await?;
+        journal::record(session, client, vec![self.event.clone()]).await;
+        Ok(())
     }
 
     /// Writes the change, and waits until it has taken effect.
@@ -348,87 +322,91 @@ impl ServiceWrite {
 }
 
 /// Prepares a change that runs a job once more, and is complete when that run has finished.
-fn run_again(target: AppService<'_>) -> ServiceWrite {
+async fn run_again(
+    client: &ApiClient,
+    target: AppService<'_>,
+) -> Result<ServiceWrite, CommandError> {
     let (app, service) = target;
-    let at = wall_clock();
-    let change = IntentFields(&app.app).stopped().entry(&service.service).unset();
-    let wording = ChangeWording { verb: "run", past_tense: "ran", suffix: "" };
-    let mut write = ServiceWrite::new(target, wording, change, move |report| {
-        jobs::requested_run_outcome(report, at).is_some()
-    });
-    write.request.changes = trigger_changes(&app.app, &service.service, &app.revision, at).into();
     // The user has decided not to wait for a member that may still be running the job.
-    if service.job.as_ref().is_some_and(|job| job.state == Some(JobState::Unknown)) {
-        write
-            .request
-            .changes
-            .push(ObservedFields(&app.app).recorded_runs().entry(&service.service).unset());
-    }
-    ServiceWrite { trigger: Some(at), ..write }
+    let abandons_last_run =
+        service.job.as_ref().is_some_and(|job| job.state == Some(JobState::Unknown));
+    let action = ServiceAction::Run { revision: app.revision.clone(), abandons_last_run };
+    let event = format!("ran {}", qualified_service_name(target));
+    let write = ServiceWrite::prepare(client, target, action, &event, |_| false).await?;
+
+    let at = write.command.at;
+    let is_done =
+        Box::new(move |report: &ServiceReport| jobs::requested_run_outcome(report, at).is_some());
+    Ok(ServiceWrite { trigger: Some(at), is_done, ..write })
 }
 
 /// Prepares a change that replaces all tasks of a service, or runs a job again.
 ///
 /// # Errors
 ///
-/// Fails if the tasks of the app are unknown, or if no id can be generated for the restart.
-pub fn prepare_restart(target: AppService<'_>) -> Result<ServiceWrite, CommandError> {
+/// Fails if the tasks of the app are unknown, or if the agent is unreachable or rejects the change.
+pub async fn prepare_restart(
+    client: &ApiClient,
+    target: AppService<'_>,
+) -> Result<ServiceWrite, CommandError> {
     let (app, service) = target;
     // Without the list of the old tasks, the restart would seem complete before it has begun.
     check_tasks_known(app)?;
 
     if service.job.is_some() {
-        return Ok(run_again(target));
+        return run_again(client, target).await;
     }
 
-    let nonce = clock::random_id()
+    let token = clock::random_id()
         .map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
     let old: BTreeSet<String> = service.tasks.iter().map(|task| task.id.to_string()).collect();
-    let wording = ChangeWording { verb: "restart", past_tense: "restarted", suffix: "" };
-    let change = IntentFields(&app.app).restarts().entry(&service.service).set(&nonce);
-    let write = ServiceWrite::new(target, wording, change, move |report| {
+    let is_done = move |report: &ServiceReport| {
         report.is_ready() && report.tasks.iter().all(|task| !old.contains(&task.id.to_string()))
-    });
+    };
+    let event = format!("restarted {}", qualified_service_name(target));
+    let write =
+        ServiceWrite::prepare(client, target, ServiceAction::Restart { token }, &event, is_done)
+            .await?;
     Ok(ServiceWrite { watched: Some(WatchedTasks::New), ..write })
 }
 
 /// Prepares a change that stops all tasks of a service, or pauses a scheduled job.
-pub fn prepare_stop(target: AppService<'_>) -> ServiceWrite {
-    let (app, service) = target;
-    let wording = ChangeWording { verb: "stop", past_tense: "stopped", suffix: "" };
-    let change = IntentFields(&app.app).stopped().entry(&service.service).set(&true);
-    let mut write = ServiceWrite::new(target, wording, change, |report| {
-        report.desired_replicas() == Some(0) && report.tasks.is_empty()
-    });
-
-    // Otherwise a run that was skipped before the pause would be reported as missed after the
-    // pause.
-    if service.job.as_ref().is_some_and(|job| job.schedule.is_some()) {
-        let trigger = IntentFields(&app.app).job_triggers().entry(&service.service);
-        write.request.changes.push(trigger.unset());
-    }
-    write
+///
+/// # Errors
+///
+/// Fails if the agent is unreachable or rejects the change.
+pub async fn prepare_stop(
+    client: &ApiClient,
+    target: AppService<'_>,
+) -> Result<ServiceWrite, CommandError> {
+    let is_done =
+        |report: &ServiceReport| report.desired_replicas() == Some(0) && report.tasks.is_empty();
+    let event = format!("stopped {}", qualified_service_name(target));
+    ServiceWrite::prepare(client, target, ServiceAction::Stop, &event, is_done).await
 }
 
 /// Prepares a change that starts a stopped service, or runs a job again.
 ///
 /// # Errors
 ///
-/// Fails if the state of the app is unknown, because a job would then be taken for a server.
-pub fn prepare_start(target: AppService<'_>) -> Result<ServiceWrite, CommandError> {
+/// Fails if the agent is unreachable or rejects the change. Also fails if the state of the app is
+/// unknown, because a job would then be taken for a server.
+pub async fn prepare_start(
+    client: &ApiClient,
+    target: AppService<'_>,
+) -> Result<ServiceWrite, CommandError> {
     let (app, service) = target;
     check_tasks_known(app)?;
 
     // A scheduled job is only resumed, and runs at its next scheduled time.
     if service.job.as_ref().is_some_and(|job| job.schedule.is_none()) {
-        return Ok(run_again(target));
+        return run_again(client, target).await;
     }
 
-    let wording = ChangeWording { verb: "start", past_tense: "started", suffix: "" };
-    let change = IntentFields(&app.app).stopped().entry(&service.service).unset();
-    let write = ServiceWrite::new(target, wording, change, |report| {
-        report.wants_tasks() && report.is_ready()
-    });
+    let is_done = |report: &ServiceReport| report.wants_tasks() && report.is_ready();
+    let event = format!("started {}", qualified_service_name(target));
+    let write =
+        ServiceWrite::prepare(client, target, ServiceAction::Start, &event, is_done).await?;
     Ok(ServiceWrite { watched: Some(WatchedTasks::All), ..write })
 }
 
@@ -461,19 +439,19 @@ pub async fn prepare_scale(
     let shared = shared_writes_after_scaling(&record, &service.service, count);
 
     let tasks = if count == 1 { "task" } else { "tasks" };
-    let suffix = format!(" to {count} {tasks}");
+    let name = qualified_service_name(target);
+    let event = format!("scaled {name} to {count} {tasks}");
     // A stopped service gets that number when it is started.
     let is_stopped = record.is_stopped(&service.service);
     let expected = if is_stopped { 0 } else { count };
-    let wording = ChangeWording { verb: "scale", past_tense: "scaled", suffix: &suffix };
-    let change = IntentFields(&app.app).scale().entry(&service.service).set(&count);
-    let write = ServiceWrite::new(target, wording, change, move |report| {
+    let is_done = move |report: &ServiceReport| {
         let has_tasks = report.is_ready() && report.tasks.len() == expected as usize;
         report.desired_replicas() == Some(expected) && (report.job.is_some() || has_tasks)
-    });
+    };
+    let write =
+        ServiceWrite::prepare(client, target, ServiceAction::Scale(count), &event, is_done).await?;
 
     let risks = shared.iter().map(|writes| Risk::new(Consent::SharedWrites, writes.to_string()));
-    let name = qualified_service_name(target);
     let remark = format!("{name} stays stopped until you run `raptor service start {name}`");
     Ok(ServiceWrite {
         risks: risks.collect(),
@@ -502,182 +480,11 @@ pub struct ServiceChanged {
     pub unconfirmed: UnconfirmedMembers,
 }
 
-/// A prepared rollback of an app to an earlier revision.
-pub struct Rollback {
-    app: String,
-    revision: Revision,
-    attempt: Attempt,
-    /// The write to the document, which a dry run shows as the plan.
-    pub request: WriteRequest,
-    /// The effects of the rollback that `--yes` does not confirm.
-    pub risks: Vec<Risk>,
-    reversion: Reversion,
-}
-
-/// The result of a successful rollback.
-#[derive(Debug, Serialize)]
-pub struct RolledBack {
-    /// The name of the app.
-    pub app: String,
-    /// How the deploy of the earlier revision finished.
-    pub result: DeployResult,
-    /// The revision that runs now.
-    pub revision: Revision,
-    /// The members that have not confirmed the rollback.
-    #[serde(flatten)]
-    pub unconfirmed: UnconfirmedMembers,
-}
-
-impl Rollback {
-    /// Prepares a rollback to the revision whose id starts with `prefix`, or to the previous
-    /// revision if `prefix` is `None`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the app was removed, if there is not exactly one such revision, or if another app
-    /// now uses one of its ports.
-    pub async fn prepare(
-        session: &Session,
-        client: &ApiClient,
-        app: String,
-        prefix: Option<String>,
-    ) -> Result<Self, CommandError> {
-        let apps = client.app_sections().await?.deployed_apps();
-        let record =
-            apps.get(&app).ok_or_else(|| CommandError::user(format!("{app} was removed")))?;
-
-        let revision = match prefix {
-            Some(prefix) => {
-                let mut found =
-                    record.intent.revisions.keys().filter(|known| known.starts_with(&prefix));
-                let (Some(only), None) = (found.next(), found.next()) else {
-                    let known = record.intent.revisions.keys().map(Revision::as_str);
-                    let hint = format!("run `raptor service history {app}` to list the revisions");
-                    return Err(CommandError::unknown_name("revision", &prefix, known, &hint));
-                };
-                only.clone()
-            }
-            None => default_rollback_target(record).cloned().ok_or_else(|| {
-                let history = format!("run `raptor service history {app}` to list its revisions");
-                CommandError::user(format!("{app} has no earlier revision that was ready"))
-                    .with_hint(format!("{history}, or `raptor service rm {app}` to remove the app"))
-            })?,
-        };
-
-        let mut reversion = Reversion::default();
-        if let Some(spec) = record.spec(&revision) {
-            exposure::reject_taken_port(&apps, deploy::running_spec(record), spec)?;
-            let scale = record.scale_of_last_good();
-            reversion = Reversion::plan(session, client, record, spec, &scale).await;
-        }
-
-        let attempt = deploy::attempt_name(Some(record), &revision);
-        let by = DeployRecord::new(operator_name(), wall_clock(), record.last_good.clone());
-        let Some(json) = record.intent.revisions.get(&revision) else {
-            return Err(CommandError::user(format!("{app} no longer has the revision {revision}"))
-                .with_hint(format!("run `raptor service history {app}` to list its revisions")));
-        };
-
-        let mut changes =
-            deploy::desired_attempt_changes(&app, Some(record), &attempt, json, &by, by.at);
-        changes.extend(trigger_cancellation_changes(&app, record));
-        let current = record.intent.desired.revision();
-        let note = format!("roll {app} back from {current} to {revision}");
-        let request = WriteRequest { note, changes };
-        Ok(Self { app, revision, attempt, request, risks: reversion.risks.clone(), reversion })
-    }
-
-    fn event(&self, verb: &str) -> AuditEvent {
-        let Self { app, revision, .. } = self;
-        AuditEvent::new(EventKind::Rollback, app, &format!("{verb} {app} back to {revision}"))
-    }
-
-    /// Takes a snapshot if needed, and writes the rollback and its journal event. Does not wait for
-    /// the effect.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the user interrupts or does not accept a risk, or if the agent is unreachable or
-    /// rejects the write.
-    pub async fn write(
-        &self,
-        session: &Session,
-        client: &ApiClient,
-        interrupt: &Interrupt,
-    ) -> Result<(), CommandError> {
-        confirm_risks(session, &self.risks).await?;
-        self.reversion.save_data(session, client, interrupt).await?;
-
-        Ok(journal::write_document_audited(
-            session,
-            client,
-            &self.request,
-            Some(self.event("started to roll")),
-        )
-        .await?)
-    }
-
-    /// Writes the rollback, and waits until the revision is ready.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`Self::write`] and [`Self::wait_and_record`].
-    pub async fn perform(
-        self,
-        session: &Session,
-        client: &ApiClient,
-        interrupt: &Interrupt,
-    ) -> Result<RolledBack, CommandError> {
-        self.write(session, client, interrupt).await?;
-        // The progress display must not be open during a prompt.
-        let progress = session.ui.progress();
-        self.wait_and_record(session, client, progress.as_ref(), interrupt).await
-    }
-
-    /// Waits for a rollback that was already written, and records its outcome in the journal.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the revision does not become ready, if the user interrupts, or if the agent stays
-    /// unreachable.
-    pub async fn wait_and_record(
-        self,
-        session: &Session,
-        client: &ApiClient,
-        progress: &dyn Progress,
-        interrupt: &Interrupt,
-    ) -> Result<RolledBack, CommandError> {
-        let event = self.event("rolled");
-        let Self { app, revision, attempt, .. } = self;
-        let (outcome, _) =
-            follow_attempt(client, &app, &attempt, true, progress, interrupt).await?;
-        let outcome = outcome.fail_if_port_taken();
-        if !outcome.result.is_given_up() {
-            journal::record(session, client, vec![event.with_error(outcome.error.as_deref())])
-                .await;
-        }
-        if let Some(error) = outcome.error {
-            return Err(CommandError::user(format!("{app} {revision}: {error}")));
-        }
-
-        let services = outcome.status.map_or_else(Vec::new, |status| status.services);
-        let unconfirmed = UnconfirmedMembers::after_update(client, &app, &services).await?;
-        Ok(RolledBack { app, result: outcome.result, revision, unconfirmed })
-    }
-}
-
-/// Returns the default target of a rollback: the revision that still runs during a deploy, and
-/// otherwise the one that ran before the current revision.
-pub(super) fn default_rollback_target(record: &AppRecord) -> Option<&Revision> {
-    let is_under_way = !record.failed.contains_key(&record.intent.desired)
-        && record.last_good.as_ref() != Some(record.intent.desired.revision());
-    if is_under_way { record.last_good.as_ref() } else { record.previous_good.as_ref() }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use raptor_model::{AppIntent, AttemptFailure};
+    use crate::apps::rollback::default_rollback_target;
+    use raptor_model::{AppIntent, AttemptFailure, Revision};
 
     #[test]
     fn rollback_during_a_deploy_returns_to_the_revision_that_still_runs() {

@@ -7,7 +7,7 @@ use raptor_model::service::Replicas;
 use raptor_model::{AppRecord, AppSpec};
 use raptor_planner::services::deploy::running_spec;
 
-use crate::apps::deploy::LocalProjectFiles;
+use crate::apps::project_files::LocalProjectFiles;
 
 /// Returns the environment variables of this process, skipping those that are not valid UTF-8.
 pub fn environment_variables() -> BTreeMap<String, String> {

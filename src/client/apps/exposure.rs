@@ -7,37 +7,16 @@ use raptor_model::service::PublishedPort;
 use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId};
 use raptor_planner::services::Step;
 use raptor_planner::services::deploy::running_spec;
-use raptor_planner::services::exposure::{
-    DuplicatePort, ExposurePlan, find_duplicate_port, find_port_conflict, plan_exposure,
-};
+use raptor_planner::services::exposure::conflicts::check_ports;
+use raptor_planner::services::exposure::{ExposurePlan, plan_exposure};
 use raptor_planner::services::survey::{
     DataPlan, FormerApp, FormerVolume, volumes_under_former_name,
 };
 
 use crate::error::CommandError;
-use crate::session::Session;
 
 /// The network situation of each member, keyed by its id.
 pub type MemberNetworks = BTreeMap<NodeId, MemberNetwork>;
-
-/// Plans where the ports of `spec` will be open, assuming that tasks are placed as the deploy's
-/// `steps` say.
-pub fn plan(
-    session: &Session,
-    record: Option<&AppRecord>,
-    spec: &AppSpec,
-    networks: &MemberNetworks,
-    steps: &[Step],
-) -> ExposurePlan {
-    let mut placed = record.cloned().unwrap_or_default();
-    for step in steps {
-        if let Step::Start { service, node, .. } = step {
-            placed.observed.nodes.entry(service.clone()).or_default().insert(*node);
-        }
-    }
-    let old = record.and_then(|record| record.spec(record.last_good.as_ref()?));
-    plan_exposure(&placed, old, spec, networks, session.yes || session.ui.can_confirm())
-}
 
 /// Adds a note about loopback to the confirmation prompt of a takeover on a `local` member. Compose
 /// opens a port on all interfaces by default, but such a member opens it only on loopback, where it
@@ -61,34 +40,33 @@ pub(crate) fn add_loopback_note(spec: &AppSpec, networks: &MemberNetworks, plan:
     }
 }
 
-/// Rejects `spec` if it publishes a port twice, or a port or route that another app already uses.
-pub(crate) fn reject_taken_port(
-    apps: &AppRecords,
-    old: Option<&AppSpec>,
+/// Plans where the ports of `spec` will be open, assuming that tasks are placed as the deploy's
+/// `steps` say. `can_ask` says whether the user can give consent.
+pub(crate) fn plan(
+    record: Option<&AppRecord>,
     spec: &AppSpec,
-) -> Result<(), CommandError> {
-    if let Some(DuplicatePort { port, services: [first, second] }) = find_duplicate_port(spec) {
-        return Err(CommandError::user(format!("{first} and {second} both publish port {port}"))
-            .with_hint(
-                "change the published port of one service, or give each a host name in `x-ports`",
-            ));
+    networks: &MemberNetworks,
+    steps: &[Step],
+    can_ask: bool,
+) -> ExposurePlan {
+    let mut placed = record.cloned().unwrap_or_default();
+    for step in steps {
+        if let Step::Start { service, node, .. } = step {
+            placed.observed.nodes.entry(service.clone()).or_default().insert(*node);
+        }
     }
+    let old = record.and_then(|record| record.spec(record.last_good.as_ref()?));
+    plan_exposure(&placed, old, spec, networks, can_ask)
+}
 
-    let running: Vec<&AppSpec> = apps.values().filter_map(|app| running_spec(app)).collect();
-    let (message, other) =
-        if let Some((service, port, other)) = find_port_conflict(old, spec, &running) {
-            (format!("{service}: port {port} is already used by {other}"), other)
-        } else if let Some(TakenRoute { service, address, other }) =
-            find_taken_route(old, spec, &running)
-        {
-            (format!("{service}: {address} is already routed to {other}"), other)
-        } else {
-            return Ok(());
-        };
+/// Rejects `spec` if it publishes a port twice, or a port or route that another app already uses.
+pub(crate) fn reject_taken_port(apps: &AppRecords, spec: &AppSpec) -> Result<(), CommandError> {
+    let Err(conflict) = check_ports(apps, spec) else { return Ok(()) };
 
-    let mut error = CommandError::user(message);
-    if old.is_none()
-        && let Some((name, _)) = other.split_once('/')
+    let mut error = CommandError::user(conflict.to_string());
+    let is_new = apps.get(&spec.name).and_then(|record| running_spec(record)).is_none();
+    if is_new
+        && let Some(name) = conflict.other_app()
         && let Some(record) = apps.get(name)
     {
         let volumes = volumes_under_former_name(spec, name, record);
@@ -97,7 +75,7 @@ pub(crate) fn reject_taken_port(
             error = error.with_detail(renaming_advice(&spec.name, &former));
         }
     }
-    Err(error.with_hint("publish another port, or remove this port from the other app first"))
+    Err(error.with_hint(conflict.hint()))
 }
 
 /// Tells the user how the `app` can keep the data that it had under its `former` name.
@@ -121,67 +99,6 @@ pub(super) fn renaming_advice(app: &str, former: &FormerApp) -> String {
         advice = format!("{advice}, or {removal}write `volumes: {{{}}}`", entries.join(", "));
     }
     advice
-}
-
-/// An HTTP route that another app already has.
-#[derive(Debug, PartialEq, Eq)]
-struct TakenRoute {
-    service: String,
-    /// The host name and path, such as `shop.example.org/api`.
-    address: String,
-    /// The service that has the route, as `APP/SERVICE`.
-    other: String,
-}
-
-/// Finds a route that `spec` adds to those of the `old` revision, and that another of the `apps`
-/// has. The gateway would ignore such a route, but only after the tasks have started.
-fn find_taken_route(
-    old: Option<&AppSpec>,
-    spec: &AppSpec,
-    apps: &[&AppSpec],
-) -> Option<TakenRoute> {
-    let find_in = |app: &AppSpec, port: &PublishedPort| {
-        let mut services = app.services.iter();
-        let found =
-            services.find(|(_, service)| service.ports.iter().any(|own| is_same_route(own, port)));
-        found.map(|(name, _)| format!("{}/{name}", app.name))
-    };
-
-    for (name, service) in &spec.services {
-        for port in &service.ports {
-            let Some(route) = &port.http else { continue };
-            // Two concurrent deploys may both have got the route. Each app can still be updated.
-            if old.is_some_and(|old| find_in(old, port).is_some()) {
-                continue;
-            }
-
-            let mut others = apps.iter().filter(|app| app.name != spec.name);
-            if let Some(other) = others.find_map(|app| find_in(app, port)) {
-                let host = if route.host.is_empty() { "*" } else { &route.host };
-                let address = format!("{host}{}", route.path);
-                return Some(TakenRoute { service: name.clone(), address, other });
-            }
-        }
-    }
-    None
-}
-
-/// Returns whether two routes certainly compete for the same requests on some member.
-fn is_same_route(one: &PublishedPort, other: &PublishedPort) -> bool {
-    let (Some(route), Some(other_route)) = (&one.http, &other.http) else { return false };
-    let members = &one.limits.members;
-    let other_members = &other.limits.members;
-    let shares_member = members.is_empty()
-        || other_members.is_empty()
-        || members.iter().any(|member| other_members.contains(member));
-
-    shares_member
-        && !one.limits.is_host_mode
-        && !other.limits.is_host_mode
-        && (one.published, one.host_ip) == (other.published, other.host_ip)
-        && one.limits.scope == other.limits.scope
-        && (&route.host, &route.path, route.https)
-            == (&other_route.host, &other_route.path, other_route.https)
 }
 
 /// Returns a warning for each service or port of `spec` that is limited to a member which does not

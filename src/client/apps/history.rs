@@ -8,7 +8,7 @@ use raptor_model::{AppRecord, AppSpec, Attempt, Revision, Timestamp};
 use raptor_planner::services::{ChangeKind, ServiceChange, changes};
 use serde::Serialize;
 
-use crate::apps::change::default_rollback_target;
+use crate::apps::rollback::default_rollback_target;
 use crate::error::CommandError;
 
 /// One attempt to deploy a revision of an app.

@@ -103,68 +103,129 @@ fn drop_inherited_policies(service: &mut ServiceSpec) {
     }
 }
 
-/// Pins each image of `app` to a digest or an identity, so that all members run the same image.
-/// Returns the images that this host can push. A dry run contacts no registry, and reuses the pins
-/// of the revision that runs according to `record`.
-pub(crate) async fn pin_images(
-    session: &Session,
-    client: &ApiClient,
-    app: &mut AppSpec,
-    record: Option<&AppRecord>,
-    warnings: &mut Vec<String>,
-) -> Result<Vec<LocalImage>, CommandError> {
-    let last = record.and_then(running_spec);
-    let previous_pins = record.map_or_default(last_pins);
-    let mut wanted = BTreeMap::new();
-    for (image, policy) in app.services.values_mut().flat_map(references) {
+/// What the image names of an app stand for, so that all members run the same images.
+#[derive(Debug, Default)]
+pub(crate) struct ImagePins {
+    by_name: BTreeMap<String, Pin>,
+    /// What the members have under each of the running revision's [`engine_id_pins`].
+    old_reports: BTreeMap<String, Vec<ImageReport>>,
+    /// The images that come from this host's Docker, and must be pushed to the cluster.
+    pub(crate) local: Vec<LocalImage>,
+}
+
+impl ImagePins {
+    /// Resolves each image name of `app` to a digest or an identity. A dry run contacts no
+    /// registry, and reuses the pins of the revision that runs according to `record`.
+    pub(crate) async fn gather(
+        session: &Session,
+        client: &ApiClient,
+        app: &AppSpec,
+        record: Option<&AppRecord>,
+    ) -> Result<Self, CommandError> {
+        let previous_pins = record.map_or_default(last_pins);
+        let mut wanted = BTreeMap::new();
+        for (image, policy) in app.clone().services.values_mut().flat_map(references) {
+            let parsed = ImageReference::parse(image);
+            if !image.is_empty() && parsed.identity().is_none() && parsed.digest.is_none() {
+                wanted.entry(image.clone()).or_insert(*policy);
+            }
+        }
+
+        let resolutions = wanted.iter().map(|(image, &policy)| {
+            let last = previous_pins.get(&ImageReference::parse(image).with_explicit_tag());
+            async move {
+                let pin = if session.dry_run {
+                    last.map(Pin::from)
+                } else {
+                    Some(Resolver { client, image, policy, last }.resolve().await?)
+                };
+                Ok::<_, CommandError>(pin.map(|pin| (image.clone(), pin)))
+            }
+        });
+        let by_name = try_join_all(resolutions).await?.into_iter().flatten().collect();
+        let mut pins = Self { by_name, ..Self::default() };
+        if session.dry_run {
+            return Ok(pins);
+        }
+
+        let last = record.and_then(running_spec);
+        let old_services = app.services.keys().filter_map(|name| last?.services.get(name));
+        for old in old_services.flat_map(engine_id_pins) {
+            pins.old_reports.insert(old.to_owned(), locate(client, old).await?);
+        }
+
+        let mut pinned = app.clone();
+        pins.apply_to(&mut pinned, last);
+        let found = pins
+            .by_name
+            .values()
+            .filter_map(|pin| Some((pin.reference.clone(), pin.local.clone()?)));
+        pins.local = local_images(&pinned, found.collect()).await?;
+        Ok(pins)
+    }
+
+    pub(crate) fn warnings(&self) -> impl Iterator<Item = String> {
+        self.by_name.values().filter_map(|pin| pin.warning.clone())
+    }
+
+    /// Replaces the image names of `app` with their pins. `last` is the running revision.
+    pub(crate) fn apply_to(&self, app: &mut AppSpec, last: Option<&AppSpec>) {
+        for service in app.services.values_mut() {
+            let own = service.images().next().and_then(|image| self.by_name.get(image));
+            if let Some(pin) = own {
+                service.shadowed_digest.clone_from(&pin.shadowed_digest);
+            }
+            for (image, policy) in references(service) {
+                if let Some(pin) = self.by_name.get(image) {
+                    image.clone_from(&pin.reference);
+                    *policy = pin.policy;
+                } else if ImageReference::parse(image).identity().is_some() {
+                    *policy = PullPolicy::Never;
+                }
+            }
+            drop_inherited_policies(service);
+        }
+
+        let known = self.by_name.values().map(|pin| (pin.reference.as_str(), &pin.architectures));
+        set_architectures(app, last, &known.collect());
+        for (name, service) in &mut app.services {
+            if let Some(old) = last.and_then(|last| last.services.get(name)) {
+                self.keep_equivalent_pins(service, old);
+            }
+        }
+    }
+
+    /// Keeps each reference of the `old` service that names the same content as its successor, so
+    /// that no task restarts.
+    fn keep_equivalent_pins(&self, service: &mut ServiceSpec, old: &ServiceSpec) {
+        for old in engine_id_pins(old) {
+            let Some(reports) = self.old_reports.get(old) else { continue };
+            let parsed = ImageReference::parse(old);
+            for (image, _) in references(service) {
+                let new = ImageReference::parse(image);
+                let is_same = |report: &ImageReport| report.identity.as_deref() == new.identity();
+                // One member with other content is reason enough to replace the tasks.
+                let is_equivalent = !reports.is_empty() && reports.iter().all(is_same);
+                if new.identity().is_some() && new.repository == parsed.repository && is_equivalent
+                {
+                    old.clone_into(image);
+                }
+            }
+        }
+    }
+}
+
+/// Returns the uploaded images of a stored `service` that are pinned to an engine's id, and not to
+/// an identity.
+fn engine_id_pins(service: &ServiceSpec) -> Vec<&str> {
+    let mut images = Vec::new();
+    for (image, policy) in service.images_with_policy() {
         let parsed = ImageReference::parse(image);
-        if parsed.identity().is_some() {
-            *policy = PullPolicy::Never;
-        } else if !image.is_empty() && parsed.digest.is_none() {
-            wanted.entry(image.clone()).or_insert(*policy);
+        if policy == PullPolicy::Never && parsed.digest.is_some() && parsed.identity().is_none() {
+            images.push(image);
         }
     }
-
-    let pins = wanted.iter().map(|(image, &policy)| {
-        let last = previous_pins.get(&ImageReference::parse(image).with_explicit_tag());
-        async move {
-            let pin = if session.dry_run {
-                last.map(Pin::from)
-            } else {
-                Some(Resolver { client, image, policy, last }.resolve().await?)
-            };
-            Ok::<_, CommandError>(pin.map(|pin| (image.clone(), pin)))
-        }
-    });
-    let pins: BTreeMap<String, Pin> = try_join_all(pins).await?.into_iter().flatten().collect();
-
-    for service in app.services.values_mut() {
-        let own = service.images().next().and_then(|image| pins.get(image));
-        if let Some(pin) = own {
-            service.shadowed_digest.clone_from(&pin.shadowed_digest);
-        }
-        for (image, policy) in references(service) {
-            let Some(pin) = pins.get(image) else { continue };
-            image.clone_from(&pin.reference);
-            *policy = pin.policy;
-        }
-        drop_inherited_policies(service);
-    }
-    let known = pins.values().map(|pin| (pin.reference.as_str(), &pin.architectures));
-    set_architectures(app, last, &known.collect());
-    if session.dry_run {
-        return Ok(Vec::new());
-    }
-    if let Some(last) = last {
-        keep_equivalent_pins(client, app, last).await?;
-    }
-
-    let mut found = BTreeMap::new();
-    for pin in pins.into_values() {
-        warnings.extend(pin.warning);
-        found.extend(pin.local.map(|image| (pin.reference, image)));
-    }
-    local_images(app, found).await
+    images
 }
 
 /// Returns the images of `app` that this host has and no registry provides. `found` has those that
@@ -185,38 +246,6 @@ async fn local_images(
         images.extend(image.map(|image| LocalImage { reference: reference.to_owned(), image }));
     }
     Ok(images)
-}
-
-/// Keeps each reference of the `last` revision that names the same content as its successor in
-/// `app`, so that no task restarts. Earlier versions pinned uploaded images to an engine's id.
-async fn keep_equivalent_pins(
-    client: &ApiClient,
-    app: &mut AppSpec,
-    last: &AppSpec,
-) -> Result<(), CommandError> {
-    for (name, service) in &mut app.services {
-        let old_images =
-            last.services.get(name).into_iter().flat_map(ServiceSpec::images_with_policy);
-        for (old, _) in old_images.filter(|(_, policy)| *policy == PullPolicy::Never) {
-            let parsed = ImageReference::parse(old);
-            if parsed.digest.is_none() || parsed.identity().is_some() {
-                continue;
-            }
-
-            let reports = locate(client, old).await?;
-            for (image, _) in references(service) {
-                let new = ImageReference::parse(image);
-                let is_same = |report: &ImageReport| report.identity.as_deref() == new.identity();
-                // One member with other content is reason enough to replace the tasks.
-                let is_equivalent = !reports.is_empty() && reports.iter().all(is_same);
-                if new.identity().is_some() && new.repository == parsed.repository && is_equivalent
-                {
-                    old.clone_into(image);
-                }
-            }
-        }
-    }
-    Ok(())
 }
 
 /// Restricts each service to the CPU architectures that its image supports. `found` maps pinned

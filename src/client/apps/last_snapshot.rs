@@ -5,14 +5,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use raptor_api::{ApiClient, WriteRequest};
-use raptor_model::{AppRecord, FieldChange, Status};
-use raptor_planner::app_fields::IntentFields;
+use raptor_api::ApiClient;
+use raptor_model::{AppRecord, Status};
+use raptor_planner::services::commands::AppChange;
 use raptor_planner::services::replication::{
     VolumeGroup, is_kept_with_copies, kept_volume_groups, volume_groups,
 };
 use raptor_planner::services::status::{AppStatus, TaskReport, TaskStateSummary};
 
+use crate::apps::commands;
 use crate::apps::safety_snapshots::{accept_missing_snapshots, require_snapshot};
 use crate::apps::waiting::{CHANGE_TIMEOUT, WaitOutcome, wait_for_app};
 use crate::confirm::Consent;
@@ -24,18 +25,12 @@ use crate::volumes::history::BEFORE_REMOVAL;
 /// The services that were stopped for the last snapshot.
 pub(super) struct StoppedWriters {
     app: String,
-    services: BTreeSet<String>,
+    pub(super) services: BTreeSet<String>,
 }
 
 impl StoppedWriters {
     pub(super) fn none(app: &str) -> Self {
         Self { app: app.to_owned(), services: BTreeSet::new() }
-    }
-
-    /// Returns the changes that end the stop.
-    pub(super) fn undo_changes(&self) -> Vec<FieldChange> {
-        let stopped = IntentFields(&self.app).stopped();
-        self.services.iter().map(|service| stopped.entry(service).unset()).collect()
     }
 
     /// Starts the services again because the removal has failed with `error`, and returns that error.
@@ -44,9 +39,9 @@ impl StoppedWriters {
             return error;
         }
 
-        let note = format!("keep {}, whose removal has failed", self.app);
-        match client.write_document(&WriteRequest { note, changes: self.undo_changes() }).await {
-            Ok(()) => error,
+        let command = commands::new(&self.app, AppChange::ResumeWriters(self.services.clone()));
+        match client.call(&command).await {
+            Ok(_) => error,
             Err(_) => self.services.iter().fold(error, |error, service| {
                 error.with_detail(format!("{}/{service} stays stopped", self.app))
             }),
@@ -95,10 +90,7 @@ pub(super) async fn stop_writers_and_snapshot(
 
     stopped.services = writers.iter().filter(|name| !record.is_stopped(name)).cloned().collect();
     if !stopped.services.is_empty() {
-        let field = IntentFields(app).stopped();
-        let changes = stopped.services.iter().map(|name| field.entry(name).set(&true)).collect();
-        let note = format!("stop the writers of {app} for its last snapshot");
-        client.write_document(&WriteRequest { note, changes }).await?;
+        client.call(&commands::new(app, AppChange::StopWriters(stopped.services.clone()))).await?;
     }
 
     let saved = async {

@@ -11,7 +11,7 @@ use raptor_api::ApiClient;
 use raptor_model::manifest::{Entry, path_in_app_directory, project_paths, subtree_digest};
 use raptor_model::service::paths_overlap;
 use raptor_model::{AppRecord, AppSpec, NodeId};
-use raptor_planner::services::survey::{DataPlan, MemberInventory, Survey};
+use raptor_planner::services::survey::{MemberInventory, Survey};
 use raptor_sys::task::spawn_blocking;
 
 use crate::apps::project_scan::Scan;
@@ -27,7 +27,7 @@ enum DeployedFiles {
 }
 
 /// Returns the writable project directories of `spec` in which a service has written, and whose
-/// local files in `directory` differ from the deployed files.
+/// local files in `directory` differ from the deployed files. `record` says where the data is.
 ///
 /// # Errors
 ///
@@ -36,12 +36,8 @@ pub(super) async fn find_live_merges(
     client: &ApiClient,
     directory: &Path,
     spec: &AppSpec,
-    data: &DataPlan,
+    record: &AppRecord,
 ) -> Result<Vec<String>, CommandError> {
-    let apps = client.app_sections().await?.all_apps();
-    let mut record = apps.get(&spec.name).map_or_default(|known| AppRecord::clone(known));
-    data.add_to(&mut record);
-
     let scan = Scan::new(directory)?;
     let mut paths = BTreeSet::new();
     for mount in spec.services.values().flat_map(project_paths) {
@@ -50,7 +46,7 @@ pub(super) async fn find_live_merges(
             paths.insert(scan.resolve(mount.path)?);
         }
     }
-    paths.retain(|path| !owners(&record, path).is_empty());
+    paths.retain(|path| !owners(record, path).is_empty());
     if paths.is_empty() {
         return Ok(Vec::new());
     }
@@ -64,7 +60,7 @@ pub(super) async fn find_live_merges(
     let members = client.call(&survey).await?;
     let mut written = BTreeMap::new();
     for path in paths {
-        if let Some(deployed) = deployed_files(&members, &owners(&record, &path), &path) {
+        if let Some(deployed) = deployed_files(&members, &owners(record, &path), &path) {
             written.insert(path, deployed);
         }
     }

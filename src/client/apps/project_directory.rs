@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use raptor_api::ApiClient;
 use raptor_api::blobs::{BlobKind, GetBlob};
@@ -17,13 +18,12 @@ use raptor_model::manifest::{
     mark_live_data_mounts, path_in_app_directory, project_paths, subtree, subtree_digest,
     writable_paths,
 };
-use raptor_model::service::{MountSource, paths_overlap};
+use raptor_model::service::{Mount, MountSource, paths_overlap};
 use raptor_model::{AppRecord, AppSpec, Revision};
 use raptor_store::secrets::AppKey;
 use raptor_sys::task::spawn_blocking;
 use serde::Serialize;
 
-use crate::apps::app_secrets::AppSecrets;
 use crate::apps::project_scan::Scan;
 use crate::apps::project_upload::{Upload, group_into_packs};
 use crate::error::CommandError;
@@ -35,7 +35,11 @@ const LISTED_MAX: usize = 20;
 #[derive(Debug, Default)]
 pub struct MountedFiles {
     /// The packs and the manifest that must be sent to the member.
-    pub upload: Upload,
+    pub upload: Arc<Upload>,
+    /// The mounts of each service, with the resolved paths and the digests of their files.
+    mounts: BTreeMap<String, Vec<Mount>>,
+    /// The digest of the manifest, or `None` if no service mounts project files.
+    manifest: Option<String>,
     pub changes: FileChanges,
     pub warnings: Vec<String>,
 }
@@ -98,23 +102,20 @@ impl FileChanges {
 
 impl MountedFiles {
     /// Reads the files that the services in `only` (all services if it is empty) mount from
-    /// `directory`. Sets the digests of their mounts and the manifest in `spec`.
-    pub async fn prepare(
+    /// `directory`, and encrypts the new ones with `key`.
+    pub async fn gather(
         client: &ApiClient,
         directory: &str,
         record: &AppRecord,
-        spec: &mut AppSpec,
+        spec: &AppSpec,
         only: &[String],
-        secrets: &mut AppSecrets,
+        key: AppKey,
     ) -> Result<Self, CommandError> {
-        spec.manifest = None;
-        spec.files_key = None;
         if spec.services.values().flat_map(project_paths).next().is_none() {
             return Ok(Self::default());
         }
 
-        let mut earlier =
-            DeployedFiles::from_record(record, secrets.ensure_project_files_key(spec));
+        let mut earlier = DeployedFiles::from_record(record, key);
         earlier.stored = client.call(&ListProjectFiles).await?;
         for old in &earlier.specs {
             let Some(digest) = &old.manifest else { continue };
@@ -134,15 +135,21 @@ impl MountedFiles {
         let directory = PathBuf::from(directory);
         let mut new = spec.clone();
         let only = only.to_vec();
-        let read = spawn_blocking(move || {
-            Self::read(&directory, &mut new, &only, &earlier).map(|files| (files, new))
-        });
-        let (files, new) = read.await.map_err(|error| CommandError::bug(error.to_string()))??;
-        *spec = new;
-        Ok(files)
+        let read = spawn_blocking(move || Self::read(&directory, &mut new, &only, &earlier));
+        read.await.map_err(|error| CommandError::bug(error.to_string()))?
     }
 
-    /// Does the blocking part of [`Self::prepare`]: scans and hashes the files, and builds the
+    /// Makes `spec`, for which these files were gathered, refer to them.
+    pub fn apply_to(&self, spec: &mut AppSpec) {
+        spec.manifest.clone_from(&self.manifest);
+        for (name, service) in &mut spec.services {
+            if let Some(mounts) = self.mounts.get(name) {
+                service.mounts.clone_from(mounts);
+            }
+        }
+    }
+
+    /// Does the blocking part of [`Self::gather`]: scans and hashes the files, and builds the
     /// manifest.
     fn read(
         directory: &Path,
@@ -204,7 +211,15 @@ impl MountedFiles {
             find_file_changes(&mounts(spec, &is_chosen), &manifest.written, earlier, &before);
         let (digest, upload) = prepare_upload(manifest, &scan, earlier)?;
         spec.manifest = Some(digest);
-        Ok(Self { upload, changes, warnings: scan.warnings.into_iter().chain(warnings).collect() })
+        let mounts =
+            spec.services.iter().map(|(name, service)| (name.clone(), service.mounts.clone()));
+        Ok(Self {
+            upload: Arc::new(upload),
+            mounts: mounts.collect(),
+            manifest: spec.manifest.clone(),
+            changes,
+            warnings: scan.warnings.into_iter().chain(warnings).collect(),
+        })
     }
 }
 

@@ -4,12 +4,11 @@ use raptor_api::request::GetSshInfo;
 use raptor_api::snapshots::PlanMoves;
 use raptor_api::{ApiClient, WriteRequest};
 use raptor_model::sections::DRAINED_MEMBERS_SECTION;
-use raptor_planner::app_fields::IntentFields;
 use raptor_planner::fields;
+use raptor_planner::services::commands::ServiceAction;
+use raptor_planner::services::status::ServiceReport;
 
-use crate::apps::change::{
-    AppService, ChangeWording, ServiceChanged, ServiceWrite, qualified_service_name,
-};
+use crate::apps::change::{AppService, ServiceChanged, ServiceWrite, qualified_service_name};
 use crate::apps::check_tasks_known;
 use crate::apps::moves::DataMoves;
 use crate::change::PlannedChange;
@@ -76,17 +75,14 @@ pub async fn plan<'a>(
         })));
     }
 
-    let suffix = format!(" to {}", member.name);
-    let wording = ChangeWording { verb: "move", past_tense: "moved", suffix: &suffix };
-    let change = IntentFields(&app.app).moves().entry(&service.service).set(&member.node);
-    let mut write = ServiceWrite::new(target, wording, change, move |report| {
+    let event = format!("moved {name} to {}", member.name);
+    let is_done = move |report: &ServiceReport| {
         report.is_ready()
             && report.tasks.iter().all(|task| task.node.as_ref() == Some(&member.name))
-    });
-    write
-        .request
-        .changes
-        .push(IntentFields(&app.app).moved().entry(&service.service).set(&member.node));
+    };
+    let write =
+        ServiceWrite::prepare(&client, target, ServiceAction::Move(member.node), &event, is_done)
+            .await?;
     Ok(Relocation::Tasks(PlannedChange::new(write.request.clone(), async move {
         write.perform_move(session, &client, member.node, &interrupt).await
     })))

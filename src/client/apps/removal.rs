@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 
 use raptor_api::request::ListVolumes;
-use raptor_api::{ApiClient, VolumeReport, WriteRequest};
+use raptor_api::{ApiClient, ClientError, VolumeReport, WriteRequest};
 use raptor_model::display::printable;
-use raptor_model::{AppRecords, EventKind, FieldChange, Name, Status};
-use raptor_planner::fields;
+use raptor_model::{EventKind, Name, Status};
+use raptor_planner::services::commands::{AppChange, AppRemoval};
 use raptor_planner::services::deletions::{deletion_remedy, pending_deletions};
-use raptor_planner::services::deploy::removal_changes;
 use raptor_planner::services::status::AppStatus;
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
@@ -16,7 +15,7 @@ use serde::Serialize;
 use crate::apps::last_snapshot::{StoppedWriters, stop_writers_and_snapshot, try_snapshot};
 use crate::apps::unreachable::{UnconfirmedMembers, suspend_failover};
 use crate::apps::waiting::{CHANGE_TIMEOUT, WaitOutcome, interrupted_error, wait_for_app};
-use crate::apps::{check_app_exists, check_tasks_known};
+use crate::apps::{check_app_exists, check_tasks_known, commands};
 use crate::change::PlannedChange;
 use crate::confirm::confirm;
 use crate::error::CommandError;
@@ -26,8 +25,8 @@ use crate::machines::protection::last_copy_warning;
 use crate::secrets::secrets_exclusive_to_app;
 use crate::session::Session;
 use crate::volumes::{
-    describe_kept_data, format_with_sizes, kept_data_mark_changes, pending_deletions_change,
-    remove_volume, undeleted_volumes, volumes_exclusive_to_app,
+    describe_kept_data, format_with_sizes, planned_deletions, remove_volume, undeleted_volumes,
+    volumes_exclusive_to_app,
 };
 
 const LEFT_VOLUMES_HINT: &str = "run `raptor volume ls` to list the volumes that a removed app left behind, and `raptor volume rm` to \
@@ -114,10 +113,13 @@ pub async fn plan_removal(
         statuses.filter(|status| status.copied_at.is_some()).map(|status| status.volume).min();
 
     let filled = listed.iter().filter(|report| !report.is_missing && !report.is_empty);
-    let filled = filled.map(|report| report.name.clone()).collect();
-    let mut changes = removal_changes(&app, &document.deployed_apps(), &filled, wall_clock());
-    changes.extend(kept_data_mark_changes(&document, &app));
-    changes.extend(pending_deletions_change(&all_apps, &app, &deleted, &members));
+    let mut removal = AppRemoval {
+        owners: all_apps.get(&app).map_or_default(|record| record.owners.clone()),
+        filled_volumes: filled.map(|report| report.name.clone()).collect(),
+        deletions: planned_deletions(&deleted, &members),
+        secrets: secrets_exclusive_to_app(&document, &app),
+        stopped_writers: BTreeSet::new(),
+    };
     for sentence in describe_kept_data(&document, &app, &members) {
         session.note(&sentence);
     }
@@ -132,26 +134,30 @@ pub async fn plan_removal(
             }
         }
     }
-    for secret in secrets_exclusive_to_app(&document, &app) {
-        changes.push(fields::secret(secret.as_str()).unset());
-    }
 
-    let request = WriteRequest { note: format!("remove app {app}"), changes };
-    let plan = RemovalPlan { request: request.clone(), volumes: volumes.clone() };
+    let mut command = commands::new(&app, AppChange::Remove(removal.clone()));
+    let request = commands::preview(&client, &command).await?;
+    let plan = RemovalPlan { request, volumes: volumes.clone() };
     Ok(PlannedChange::new(plan, async move {
         if !deleted.is_empty() {
             let question =
                 format!("remove {app} and delete its data: {}", format_with_sizes(&deleted));
             confirm(session, &question).await?;
         }
-        let mut request = request;
-        let resumptions = save_data(session, &client, &app, &all_apps, with_volumes, &interrupt);
-        request.changes.splice(0..0, resumptions.await?);
+        let writers = save_data(session, &client, &app, with_volumes, &interrupt).await?;
+        removal.stopped_writers.clone_from(&writers.services);
+        command.change = AppChange::Remove(removal);
+        match client.call(&command).await {
+            Ok(_) => {}
+            Err(error @ ClientError::Rejected(_)) => {
+                return Err(writers.restart(&client, error.into()).await);
+            }
+            // The agent may have removed the app.
+            Err(error) => return Err(error.into()),
+        }
 
         let data = if deleted.is_empty() { "" } else { " with its data" };
         let event = AuditEvent::new(EventKind::Deploy, &app, &format!("removed {app}{data}"));
-        // The secrets in this request belong to the app, and get no events of their own.
-        client.write_document(&request).await?;
         journal::record(session, &client, vec![event]).await;
 
         let mut warned = BTreeSet::new();
@@ -191,16 +197,15 @@ pub async fn plan_removal(
     }))
 }
 
-/// Takes the last snapshot of `app`, and makes sure that its data stays where it was `planned` to
-/// be. Returns the changes that undo the stop of its writers, which must not outlast the removal.
+/// Takes the last snapshot of `app`, and keeps its data from failing over. Returns the services that
+/// were stopped for the snapshot.
 async fn save_data(
     session: &Session,
     client: &ApiClient,
     app: &str,
-    planned: &AppRecords,
     with_volumes: bool,
     interrupt: &Interrupt,
-) -> Result<Vec<FieldChange>, CommandError> {
+) -> Result<StoppedWriters, CommandError> {
     let stopped = if with_volumes {
         try_snapshot(session, client, app, interrupt).await?;
         StoppedWriters::none(app)
@@ -208,35 +213,10 @@ async fn save_data(
         stop_writers_and_snapshot(session, client, app, interrupt).await?
     };
 
-    // Both steps read the document again, because the prompt and the release may take long.
-    let fixed = async {
-        suspend_failover(client, app).await?;
-        check_owners_unchanged(client, app, planned).await
-    };
-    match fixed.await {
-        Ok(()) => Ok(stopped.undo_changes()),
+    match suspend_failover(client, app).await {
+        Ok(()) => Ok(stopped),
         Err(error) => Err(stopped.restart(client, error).await),
     }
-}
-
-/// Fails if a volume of `app` has moved to another member since the removal was `planned`, because
-/// the plan still names the former owner.
-async fn check_owners_unchanged(
-    client: &ApiClient,
-    app: &str,
-    planned: &AppRecords,
-) -> Result<(), CommandError> {
-    let Some(planned) = planned.get(app) else { return Ok(()) };
-    let current = client.app_sections().await?.app(app).unwrap_or_default();
-
-    for (key, owner) in &current.owners {
-        if planned.owners.get(key).is_some_and(|former| former != owner) {
-            let message =
-                format!("{app} was not removed, because {key} has just moved to another member");
-            return Err(CommandError::remote(message).with_hint("run the command again"));
-        }
-    }
-    Ok(())
 }
 
 /// Checks that `service rm` has something to do for `app`: the app exists, or some of its volumes

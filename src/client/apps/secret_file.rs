@@ -5,8 +5,8 @@ use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::MetadataExt;
 
 use raptor_compose::SecretFile;
-use raptor_model::FieldChange;
 use raptor_store::document::BATCH_SIZE_MAX;
+use serde::Serialize;
 use serde_json::json;
 use zeroize::Zeroizing;
 
@@ -34,7 +34,7 @@ pub fn read(path: &str) -> io::Result<Option<SecretFile>> {
 
 /// Rejects encrypted secrets that together do not fit into the single write of a deploy, before
 /// anything is uploaded.
-pub(crate) fn check_total_size(secrets: &[FieldChange]) -> Result<(), CommandError> {
+pub(crate) fn check_total_size(secrets: &(impl Serialize + ?Sized)) -> Result<(), CommandError> {
     if json!(secrets).to_string().len() <= BATCH_SIZE_MAX {
         return Ok(());
     }
@@ -47,8 +47,8 @@ pub(crate) fn check_total_size(secrets: &[FieldChange]) -> Result<(), CommandErr
 
 #[cfg(test)]
 mod tests {
-    use raptor_model::Timestamp;
     use raptor_model::identity::testing::key;
+    use raptor_model::{FieldChange, Timestamp};
     use raptor_store::secrets::seal;
 
     use super::*;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use raptor_api::ApiClient;
 use raptor_compose::ParsedProject;
+use raptor_model::manifest::project_paths;
 use raptor_model::{AppRecord, AppRecords, AppSpec, MachineRecords, NodeId, Takeover};
 use raptor_planner::services::survey::{
     DataPlan, DataPlanInput, MemberInventory, Survey, find_takeover, mount_existing_data, plan_data,
@@ -25,65 +26,99 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(90);
 /// The interval between two checks for Compose's containers.
 const RETURN_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Finds out which members have the data of `spec`, and changes `spec` to mount the data that it
-/// takes over from Docker Compose. If the deploy is not possible, the error lists every reason.
-pub(crate) async fn locate_and_adopt_data(
-    connection: &Connection,
-    apps: &AppRecords,
-    machines: &MachineRecords,
-    reading: &ParsedProject,
-    spec: &mut AppSpec,
-) -> Result<DataPlan, CommandError> {
-    let record = apps.get(&spec.name).cloned().unwrap_or_default();
-    let directory = Path::new(&reading.directory);
-    if let Some(error) = &record.unreadable {
-        return Err(rejection(
+/// What the members have of an app's data, and which Compose project the app takes over.
+#[derive(Debug, Default)]
+pub(crate) struct DataSurvey {
+    pub(crate) members: Vec<MemberInventory>,
+    takeover: Option<Takeover>,
+    /// The mounted project paths that do not exist on this host. Only a takeover asks for them.
+    absent_paths: BTreeSet<String>,
+    /// Whether the user deploys from the very directory of the Compose project.
+    is_in_takeover_directory: bool,
+}
+
+impl DataSurvey {
+    /// Asks the members about the data of `spec`. `record` is the app's record, even if the app was
+    /// removed.
+    pub(crate) async fn gather(
+        connection: &Connection,
+        reading: &ParsedProject,
+        spec: &AppSpec,
+        record: &AppRecord,
+    ) -> Result<Self, CommandError> {
+        if let Some(error) = &record.unreadable {
+            let reason = format!("the history of its volumes cannot be read: {error}");
+            return Err(rejection(spec, &[reason]));
+        }
+
+        let mut takeover = record.intent.takeover.clone();
+        if record.last_good.is_none() {
+            let members = survey_members(connection, reading, spec, record).await?;
+            takeover = find_takeover(spec, record, &members)
+                .map_err(|error| rejection(spec, &[error.to_string()]))?;
+            if takeover.is_none() {
+                return Ok(Self { members, ..Self::default() });
+            }
+        }
+        let Some(takeover) = takeover else {
+            let members = survey_members(connection, reading, spec, record).await?;
+            return Ok(Self { members, ..Self::default() });
+        };
+
+        let directory = Path::new(&reading.directory);
+        let mut absent_paths = BTreeSet::new();
+        for mount in spec.services.values().flat_map(project_paths) {
+            // An unreadable path counts as existing, so that the scan of the directory reports it.
+            if !directory.join(mount.path).try_exists().unwrap_or(true) {
+                absent_paths.insert(mount.path.to_owned());
+            }
+        }
+
+        // A takeover changes the mounts, and with them what the members must be asked.
+        let mut adopted = spec.clone();
+        mount_existing_data(&mut adopted, record, &takeover, &|path| !absent_paths.contains(path));
+        let members = survey_members(connection, reading, &adopted, record).await?;
+        let is_in_takeover_directory = is_takeover_directory(directory, &takeover, &members);
+        Ok(Self { members, takeover: Some(takeover), absent_paths, is_in_takeover_directory })
+    }
+
+    /// Decides which member's data `spec` uses, and makes `spec` mount the data that it takes over
+    /// from Docker Compose. If the deploy is not possible, the error lists every reason.
+    pub(crate) fn apply_to(
+        &self,
+        spec: &mut AppSpec,
+        apps: &AppRecords,
+        machines: &MachineRecords,
+        directory: &str,
+    ) -> Result<DataPlan, CommandError> {
+        let record = apps.get(&spec.name).cloned().unwrap_or_default();
+        let mut in_place = BTreeSet::new();
+        if let Some(takeover) = &self.takeover {
+            in_place = mount_existing_data(spec, &record, takeover, &|path| {
+                !self.absent_paths.contains(path)
+            });
+        }
+
+        let mut plan = plan_data(&DataPlanInput {
             spec,
-            &[format!("the history of its volumes cannot be read: {error}")],
-        ));
+            record: &record,
+            apps,
+            other_data: &other_apps_and_leftover_data(&spec.name, apps, machines),
+            members: &self.members,
+            takeover: self.takeover.as_ref(),
+            in_place: &in_place,
+            directory,
+        });
+        if !plan.refusals.is_empty() {
+            return Err(rejection(spec, &plan.refusals));
+        }
+        if !in_place.is_empty() && !self.is_in_takeover_directory {
+            let paths = Vec::from_iter(in_place).join(", ");
+            plan.warnings
+                .push(format!("the app uses {paths} on its member: your files are not sent there"));
+        }
+        Ok(plan)
     }
-
-    let mut members = Vec::new();
-    let mut takeover = record.intent.takeover.clone();
-    let is_first = record.last_good.is_none();
-    if is_first {
-        members = survey_members(connection, reading, spec, &record).await?;
-        takeover = find_takeover(spec, &record, &members)
-            .map_err(|error| rejection(spec, &[error.to_string()]))?;
-    }
-
-    let mut in_place = BTreeSet::new();
-    if let Some(takeover) = &takeover {
-        // Treat an unreadable path as existing, so that the scan of the directory reports the
-        // error.
-        let is_here = |path: &str| directory.join(path).try_exists().unwrap_or(true);
-        in_place = mount_existing_data(spec, &record, takeover, &is_here);
-    }
-    if !is_first || takeover.is_some() {
-        members = survey_members(connection, reading, spec, &record).await?;
-    }
-
-    let mut plan = plan_data(&DataPlanInput {
-        spec,
-        record: &record,
-        apps,
-        other_data: &other_apps_and_leftover_data(&spec.name, apps, machines),
-        members: &members,
-        takeover: takeover.as_ref(),
-        in_place: &in_place,
-        directory: &reading.directory,
-    });
-    if !plan.refusals.is_empty() {
-        return Err(rejection(spec, &plan.refusals));
-    }
-    if !in_place.is_empty()
-        && takeover.is_some_and(|takeover| !is_takeover_directory(directory, &takeover, &members))
-    {
-        let paths = in_place.into_iter().collect::<Vec<_>>().join(", ");
-        plan.warnings
-            .push(format!("the app uses {paths} on its member: your files are not sent there"));
-    }
-    Ok(plan)
 }
 
 /// Asks the members which of the app's data they have. The app's home member comes first in the

@@ -312,11 +312,14 @@ mod tests {
             "artefacts": {"x": {"sha256": "0".repeat(64), "bytes": 1, "target": "armv7", "version": "1"}},
             "spawn": {"concurrent": 3},
         }});
-        assert_eq!(configuration::validation_problems(&session, &document).unwrap(), []);
+        assert_eq!(
+            configuration::validation_problems(&session, &document.clone().into()).unwrap(),
+            []
+        );
         let mut expected = configuration::load_trusted(&session, None).unwrap().config;
         expected.spawn.concurrent = 3;
         assert_eq!(
-            configuration::load_trusted(&session, Some(&document)).unwrap().config,
+            configuration::load_trusted(&session, Some(&document.clone().into())).unwrap().config,
             expected
         );
     }
@@ -351,11 +354,15 @@ mod tests {
             "name": "a", "compute_type": "adopted", "server_type": "", "created_at": "2026-01-01T00:00:00Z",
             "access": {"kind": "ssh", "destination": "root@a", "identity_file": "/keys/work"},
         }}});
-        let key =
-            || match trusted_machine_records(&session, &document).pop_first().unwrap().1.access {
-                Some(MachineAccess::Ssh { identity_file, .. }) => identity_file,
-                other => panic!("{other:?}"),
-            };
+        let key = || match trusted_machine_records(&session, &document.clone().into())
+            .pop_first()
+            .unwrap()
+            .1
+            .access
+        {
+            Some(MachineAccess::Ssh { identity_file, .. }) => identity_file,
+            other => panic!("{other:?}"),
+        };
         assert_eq!(key(), None);
         trust_own_settings(&session, &[ssh_key_pseudo_setting(Path::new("/keys/work"))]);
         assert_eq!(key(), Some("/keys/work".into()));

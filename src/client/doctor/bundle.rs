@@ -81,7 +81,8 @@ pub async fn write(
         }
     }
 
-    let document = targets.document.as_ref().unwrap_or(&ClusterRecords::default());
+    let nothing = ClusterRecords::default();
+    let document = targets.document.as_ref().unwrap_or(&nothing);
     let own = configuration::read_layer(session, LayerName::File, None).unwrap_or_default();
     let mut settings = json!({ "cluster": document.config(), "this_computer": own });
     redactor.mask_settings(&mut settings, false, false);

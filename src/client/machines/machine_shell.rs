@@ -13,7 +13,6 @@ use raptor_machines::ssh::shell::quote;
 use raptor_machines::ssh::{Command, Host, HostError, InstallPaths, LocalHost};
 use raptor_model::{ClusterRecords, MachineAccess, Member, RequestId, Status};
 use raptor_planner::machines::is_existing_host;
-use serde_json::Value;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::time::timeout;
 

@@ -75,14 +75,14 @@ mod tests {
             ClusterState { machines: [machine].into(), ..ClusterState::default() }
         };
         let brief = world(json!("2026-11-21T08:30:00Z"));
-        assert!(is_throwaway(&json!({"throwaway": true}), &brief));
-        assert!(!is_throwaway(&json!({"throwaway": true}), &world(Value::Null)));
+        assert!(is_throwaway(&json!({"throwaway": true}).into(), &brief));
+        assert!(!is_throwaway(&json!({"throwaway": true}).into(), &world(Value::Null)));
         for document in [
             json!({}),
             json!({"throwaway": true, "backups": {"nas": {}}}),
             json!({"throwaway": true, "config": {"backup": {"targets": {"nas": {}}}}}),
         ] {
-            assert!(!is_throwaway(&document, &brief), "{document}");
+            assert!(!is_throwaway(&document.clone().into(), &brief), "{document}");
         }
     }
 }

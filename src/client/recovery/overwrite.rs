@@ -174,17 +174,17 @@ mod tests {
 
     #[test]
     fn running_cluster_keeps_its_keys_and_secrets() {
-        let restored = restorable_part(&saved(), &running());
+        let restored = restorable_part(&saved().into(), &running().into());
 
         let sections: BTreeSet<&str> =
-            restored.as_object().unwrap().keys().map(String::as_str).collect();
+            restored.raw().as_object().unwrap().keys().map(String::as_str).collect();
         assert_eq!(sections, ["apps", "config", "members", "secrets", "volumes"].into());
-        assert_eq!(restored["secrets"], json!({"deleted": {}}));
+        assert_eq!(restored.raw()["secrets"], json!({"deleted": {}}));
     }
 
     #[test]
     fn differences_name_each_app_setting_and_secret() {
-        let restored = restorable_part(&saved(), &running());
+        let restored = restorable_part(&saved().into(), &running().into());
 
         let expected = [
             "- app blog",
@@ -194,6 +194,6 @@ mod tests {
             "~ setting user.motto",
             "+ secret deleted",
         ];
-        assert_eq!(describe_differences(&restored, &running()), expected);
+        assert_eq!(describe_differences(&restored, &running().into()), expected);
     }
 }

@@ -323,8 +323,13 @@ mod tests {
             },
         });
         let key = AgeIdentity::from_seed(&[1; 32]);
-        let restored =
-            restore_changes(&document, &key, &new_cluster(1), Timestamp::from_millis(1)).unwrap();
+        let restored = restore_changes(
+            &document.clone().into(),
+            &key,
+            &new_cluster(1),
+            Timestamp::from_millis(1),
+        )
+        .unwrap();
         let written: Vec<Vec<String>> =
             restored.batches.iter().map(|batch| batch.iter().map(path).collect()).collect();
         assert_eq!(written.len(), 3, "{written:?}");
@@ -351,7 +356,8 @@ mod tests {
         let key = AgeIdentity::from_seed(&[1; 32]);
 
         let restored =
-            restore_changes(&document, &key, &running, Timestamp::from_millis(1)).unwrap();
+            restore_changes(&document.clone().into(), &key, &running, Timestamp::from_millis(1))
+                .unwrap();
         let paths: Vec<String> = restored.batches.iter().flatten().map(path).collect();
         assert_eq!(paths, ["volumes.shop.histories.db.generations.first", "apps", "config"]);
     }
@@ -376,7 +382,7 @@ mod tests {
         let thief = json!({node(2).to_string(): {"name": "laptop", "stolen": true}});
         let document = json!({"secrets": secrets, "members": thief});
         let rotate = |target: &RestoreTarget| {
-            let restored = restore_changes(&document, &key, target, now).unwrap();
+            let restored = restore_changes(&document.clone().into(), &key, target, now).unwrap();
             let written = restored.batches.concat();
             let FieldChange::Set { path, value } =
                 &written[usize::from(target.ancestors.is_some())]

@@ -10,7 +10,6 @@ use std::path::Path;
 use raptor_api::WriteRequest;
 use raptor_machines::config::{LayerName, Problem, jsonc, problem_wording};
 use raptor_model::display::abridged_list;
-use raptor_model::sections::CONFIG_SECTION;
 use raptor_model::shell::quote_for_hint;
 use raptor_model::{ClusterRecords, FieldChange, FieldPath};
 use raptor_planner::fields;

@@ -11,7 +11,7 @@ use raptor_model::sections::APPS_SECTION;
 use raptor_model::service::{Mount, Replicas};
 use raptor_model::{
     AppRecord, AppRecords, AppSpec, Attempt, DataKey, DeployRecord, FieldChange, MachineRecords,
-    NodeId, Revision, RevisionAcceptance, StoredSpec, Timestamp, limits,
+    Member, NodeId, Revision, RevisionAcceptance, StoredSpec, Timestamp, limits,
 };
 
 use crate::app_fields::{IntentFields, ObservedFields, OwnershipFields, app_record};
@@ -393,6 +393,12 @@ pub fn data_location_changes(app: &str, record: &AppRecord, plan: &DataPlan) -> 
 
 #[cfg(test)]
 mod merge_tests;
+
+/// Returns the member that the app's first deploy was connected to, if it is still a member. The
+/// host directories that the app mounts are on that member.
+pub fn home_member(record: Option<&AppRecord>, members: &[Member]) -> Option<NodeId> {
+    record?.intent.node.filter(|node| members.iter().any(|member| member.id == *node))
+}
 
 #[cfg(test)]
 mod tests {

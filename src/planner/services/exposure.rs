@@ -1,6 +1,8 @@
 //! Decides where a published port is open, and what a deploy must ask before it opens a port to the
 //! internet.
 
+pub mod conflicts;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 

@@ -43,6 +43,9 @@ pub struct AppStatus {
     /// The service that caused the desired attempt to fail.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed_service: Option<String>,
+    /// Whether the desired attempt has failed because no member could run that service.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_no_member: bool,
     /// The last log lines of the task that caused the last attempt to fail.
     pub log: Vec<String>,
     /// The revision that is running or being rolled out.

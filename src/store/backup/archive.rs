@@ -215,7 +215,7 @@ mod tests {
             },
             content: ArchiveContent {
                 genesis,
-                document: json!({"config": {"user": {"motto": "kept"}}, "later": [1, 2]}),
+                document: json!({"config": {"user": {"motto": "kept"}}, "later": [1, 2]}).into(),
                 document_updates: 3,
                 modules: [("provisioning/x/module.toml".to_owned(), "eA==".to_owned())].into(),
                 written_by: key(1).node_id(),

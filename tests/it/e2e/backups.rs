@@ -269,7 +269,7 @@ fn members_make_scheduled_backups_and_restore_rejects_altered_ones() {
     let key = sandbox.raptor(["secret", "recovery"]).success().stdout.trim().to_owned();
     let key = AgeIdentity::parse_key_file(&fs::read_to_string(key).unwrap()).unwrap();
     let (mut archive, _) = Archive::open(&intact, &key).unwrap();
-    archive.content.document["config"] = json!({"hooks": {"evil": {"command": "true"}}});
+    archive.content.document.raw_mut()["config"] = json!({"hooks": {"evil": {"command": "true"}}});
     let forged = archive.seal(&[key.recipient()], None, &[7; 32]).unwrap();
     let output = restore_error(&forged);
     assert!(output.contains("nothing proves that a member of default made it"), "{output}");

@@ -298,7 +298,7 @@ fn app_that_a_newer_version_has_written_is_reported_and_its_tasks_are_left_alone
     let client = ApiClient::new(&shop.sandbox.machine("local-1").join("agent/agent.sock")).unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let before = task();
-    let app = runtime.block_on(client.document()).unwrap()["apps"]["shop"].clone();
+    let app = runtime.block_on(client.document()).unwrap().raw()["apps"]["shop"].clone();
     let revision = text(&app["revisions"][text(&app["desired"])]);
     let newer = json!(revision.replacen("\"web\":{", "\"web\":{\"flux\":1,", 1));
     let write = |values: Vec<(&str, Value)>| {

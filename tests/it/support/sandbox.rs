@@ -175,7 +175,7 @@ impl Sandbox {
     pub fn document_at(&self, name: &str) -> Value {
         let client =
             raptor_api::ApiClient::new(&self.machine(name).join("agent/agent.sock")).unwrap();
-        tokio::runtime::Runtime::new().unwrap().block_on(client.document()).unwrap()
+        tokio::runtime::Runtime::new().unwrap().block_on(client.document()).unwrap().raw().clone()
     }
 
     /// Prepares a `raptor` command that connects only to the agent of the local machine `name`.

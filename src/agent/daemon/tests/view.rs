@@ -72,5 +72,5 @@ async fn request_for_sections_returns_only_those_sections() {
 
     let sections = Some("config,unknown,a\"b".to_owned());
     let part = agent.api().call(machine.node, &GetDocument { sections }).await;
-    assert_eq!(part.unwrap(), json!({"config": machine.document().await["config"]}));
+    assert_eq!(part.unwrap(), json!({"config": machine.document().await["config"]}).into());
 }

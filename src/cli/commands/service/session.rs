@@ -8,7 +8,7 @@ use raptor_api::one_off::{CommandOptions, RunProgress, RunRequest, RunUpdate};
 use raptor_api::{ApiClient, CommandRequest, JsonLines};
 use raptor_client::apps::ServiceSelector;
 use raptor_client::apps::current::is_deployed;
-use raptor_client::apps::deploy::LocalProjectFiles;
+use raptor_client::apps::project_files::LocalProjectFiles;
 use raptor_client::connect::agent;
 use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::interrupt::Interrupt;

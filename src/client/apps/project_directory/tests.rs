@@ -12,7 +12,7 @@ use raptor_model::manifest::EntryContent;
 use tempfile::TempDir;
 
 use super::*;
-use crate::apps::deploy::LocalProjectFiles;
+use crate::apps::project_files::LocalProjectFiles;
 use crate::apps::project_upload::encrypt_files;
 
 /// A project directory, and the files that earlier deploys have sent from it to the cluster.

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use axum::routing::get;
 use axum::{Json, Router};
+use raptor_model::Genesis;
 use raptor_model::identity::testing::key;
-use raptor_model::{ClusterRecords, Genesis};
 use serde_json::{Value, json};
 
 use super::*;
@@ -15,7 +15,7 @@ fn genesis(name: &str) -> Genesis {
     Genesis { founder: key(0).node_id(), nonce: 1, name: name.parse().unwrap() }
 }
 
-fn status(genesis: &Genesis, document: &ClusterRecords) -> Value {
+fn status(genesis: &Genesis, document: &Value) -> Value {
     json!({
         "node": genesis.founder, "name": "web-1", "cluster": genesis.name,
         "cluster_id": genesis.cluster_id(), "genesis": genesis, "build": "0.1.0", "protocol": 1, "pid": 1,
@@ -26,22 +26,14 @@ fn status(genesis: &Genesis, document: &ClusterRecords) -> Value {
 }
 
 fn serve(socket: &Path, genesis: &Genesis) {
-    serve_with(socket, genesis, json!({}));
+    serve_with(socket, genesis, json!({}).into());
 }
 
-fn serve_with(
-    socket: &Path,
-    genesis: &Genesis,
-    document: ClusterRecords,
-) -> tokio::task::JoinHandle<()> {
+fn serve_with(socket: &Path, genesis: &Genesis, document: Value) -> tokio::task::JoinHandle<()> {
     serve_status(socket, status(genesis, &document), document)
 }
 
-fn serve_status(
-    socket: &Path,
-    status: Value,
-    document: ClusterRecords,
-) -> tokio::task::JoinHandle<()> {
+fn serve_status(socket: &Path, status: Value, document: Value) -> tokio::task::JoinHandle<()> {
     std::fs::create_dir_all(socket.parent().unwrap()).unwrap();
     let listener = tokio::net::UnixListener::bind(socket).unwrap();
     let router = Router::new()
@@ -213,7 +205,8 @@ fn new_computer_remembers_the_cluster_that_the_user_connects_to() {
     let home = tempfile::tempdir().unwrap();
     let session = Session { connect: Some("root@a".parse().unwrap()), ..Session::new(home.path()) };
     let named = session.connect.clone().unwrap();
-    let status = |name: &str| serde_json::from_value(status(&genesis(name), &json!({}))).unwrap();
+    let status =
+        |name: &str| serde_json::from_value(status(&genesis(name), &json!({}).into())).unwrap();
     let mut contexts = Contexts::default();
     assert!(learn(&session, &mut contexts, &status("default"), &named));
     assert_eq!(contexts.current, Some("default".parse().unwrap()));
@@ -231,10 +224,10 @@ async fn member_that_is_cut_off_is_not_used_if_another_is_reachable() {
     let mut contexts = Contexts::default();
     let member = |number: u64, alive: u64| {
         let socket = home.path().join(format!("{number}.sock"));
-        let mut status = status(&genesis, &json!({}));
+        let mut status = status(&genesis, &json!({}).into());
         status["node"] = json!(key(number).node_id());
         status["members"] = json!({"all": 3, "alive": alive, "failed": 3 - alive});
-        serve_status(&socket, status, json!({}));
+        serve_status(&socket, status, json!({}).into());
         unix(&socket)
     };
     let cut_off = member(1, 1);

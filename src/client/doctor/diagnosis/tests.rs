@@ -75,7 +75,7 @@ fn healthy_cluster() -> ClusterEvidence {
         status: machine(0).agent,
         document: Some(json!({
             "backups": {"nas": {"at": at(NOW_S - 86_400)}}, "recovery": {"age1": {}}, "recovery_saved": "age1",
-        })),
+        }).into()),
         config: Ok(Config::default()),
         key_file: None,
         raptor: "raptor".to_owned(),
@@ -333,11 +333,11 @@ fn backup_ages_by_its_schedule_and_a_new_recovery_key_must_be_saved_again() {
         ["Warning Backup : raptor backup"]
     );
     let replaced = findings_after(|cluster| {
-        cluster.document.as_mut().unwrap()["recovery"] = json!({"age2": {}});
+        cluster.document.as_mut().unwrap().raw_mut()["recovery"] = json!({"age2": {}});
     });
     assert_eq!(replaced, ["Warning RecoveryKey : raptor secret recovery --saved"]);
     assert_eq!(
-        findings_after(|cluster| cluster.document = Some(json!({"throwaway": true}))),
+        findings_after(|cluster| cluster.document = Some(json!({"throwaway": true}).into())),
         [""; 0]
     );
 }

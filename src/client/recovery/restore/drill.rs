@@ -119,19 +119,19 @@ mod tests {
 
     #[test]
     fn restore_drill_pauses_the_fleet_and_disables_hooks_and_backups() {
-        let mut document = json!({"later": 1, "config": {
+        let mut document = ClusterRecords::from(json!({"later": 1, "config": {
             "hooks": {"dns": {"command": "x"}}, "backup": {"every_ms": 5}, "rules": {"r": {"min": 3}},
             "fleet": {"max": 9},
-        }});
+        }}));
         disable_in_document(&mut document, ["mine".to_owned()].iter());
         let expected = json!({"later": 1, "config": {
             "hooks": {"mine": null}, "rules": {"r": {"min": 3}}, "fleet": {"max": 9, "paused": true},
             "certificates": {"issuer": "internal"},
         }});
         assert_eq!(document, expected);
-        let mut bare = json!({});
+        let mut bare = ClusterRecords::from(json!({}));
         disable_in_document(&mut bare, [].iter());
-        assert_eq!(bare["config"]["fleet"]["paused"], true);
+        assert_eq!(bare.raw()["config"]["fleet"]["paused"], true);
     }
 
     #[test]
@@ -142,9 +142,9 @@ mod tests {
         let spec =
             AppSpec { name: "shop".to_owned(), services: services.into(), ..AppSpec::default() };
         let revision = spec.revision();
-        let mut document = json!({"apps": {"shop": {
+        let mut document = ClusterRecords::from(json!({"apps": {"shop": {
             "desired": revision, "revisions": {revision.as_str(): spec.to_canonical_json()},
-        }}});
+        }}}));
         for change in trigger_changes("shop", "mailer", &revision, Timestamp::from_millis(1)) {
             change.apply(&mut document).unwrap();
         }

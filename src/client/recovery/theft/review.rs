@@ -329,7 +329,7 @@ mod tests {
             note: String::new(),
         };
         let review = Review {
-            document: &document,
+            document: &document.clone().into(),
             authorship: &Authorship { changes: vec![change] },
             stolen: &[author].into(),
             since: Timestamp::default(),

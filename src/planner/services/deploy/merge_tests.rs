@@ -10,7 +10,7 @@ use raptor_store::document::testing::{self, at, key};
 use raptor_store::document::{Document, HiddenCommand, LostUpdate, Records};
 use raptor_store::secrets::AppKey;
 use raptor_store::secrets::names::compose_secret_name;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::*;
 use crate::app_fields::{IntentFields, ObservedFields, OwnershipFields};
@@ -220,7 +220,7 @@ impl Partition {
         self.receive(0, 1);
         let [(_, left), (_, right), ..] = &mut self.sides[..] else { unreachable!() };
         assert_eq!(left.digest(), right.digest());
-        assert_eq!(left.value().all_apps(), *Records::read(left).apps);
+        assert_eq!(ClusterRecords::from(left.value()).all_apps(), *Records::read(left).apps);
         let stored = left.value()[APPS_SECTION][APP].clone();
         let merged = self.record(0);
 

@@ -36,7 +36,7 @@ pub(super) fn find_defect(view: &AppView) -> Option<Step> {
     }
 
     let defect = view.services().find_map(|(name, target)| {
-        Some(AttemptFailure { service: name.clone(), reason: target.defect.clone()? })
+        Some(AttemptFailure::without_member(name, target.defect.clone()?))
     });
     let failure = defect.or_else(|| volumes_from::find_lack(view))?;
     Some(Step::Fail { attempt: view.desired.clone(), task: None, failure })
@@ -54,7 +54,7 @@ pub(super) fn find(
     let fail = |name: &str, reason: String, task: Option<&TaskView>| Step::Fail {
         attempt: view.desired.clone(),
         task: task.map(|task| (task.id.clone(), task.node)),
-        failure: AttemptFailure { service: name.to_owned(), reason },
+        failure: AttemptFailure::new(name, reason),
     };
 
     // A rollback would stop a spared task. A first revision is not rolled back, unless it replaces

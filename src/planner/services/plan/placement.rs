@@ -366,9 +366,8 @@ impl<'a> Placer<'a> {
             (None, None) => {
                 self.best_for_slot(service, Some(slot), target, replaced).inspect_err(|error| {
                     if !self.view.has_identical_settings(service) {
-                        self.shortage.get_or_insert_with(|| AttemptFailure {
-                            service: service.to_owned(),
-                            reason: error.to_string(),
+                        self.shortage.get_or_insert_with(|| {
+                            AttemptFailure::without_member(service, error.to_string())
                         });
                     }
                 })?

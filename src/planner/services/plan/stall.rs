@@ -197,7 +197,7 @@ pub(super) fn enforce_deadline(view: &AppView, idle_time: Duration, plan: &mut S
     let Some(service) = blamed_service(view, &changing) else { return };
     let minutes = limit.as_secs() / 60;
     let reason = format!("no progress for {minutes} minutes: {}", cause(view, plan, service));
-    let failure = AttemptFailure { service: service.to_owned(), reason };
+    let failure = AttemptFailure::new(service, reason);
 
     // The step names no task, because the failure would then wait for a log that a hung engine
     // never sends.

@@ -46,7 +46,7 @@ pub(super) fn find_lack(view: &AppView) -> Option<AttemptFailure> {
             let mut paths = fetch.unnamed_volume_paths.iter();
             if let Some(reason) = paths.find_map(|path| expected.explain_lack(&fetch.service, path))
             {
-                return Some(AttemptFailure { service: name.clone(), reason });
+                return Some(AttemptFailure::without_member(name, reason));
             }
         }
     }

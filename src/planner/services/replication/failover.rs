@@ -100,7 +100,7 @@ pub(crate) fn keep_tasks_until_release(
     if let Some(service) = kept.first()
         && grantors.all().all(|node| lease.silent.contains(&node))
     {
-        let failure = AttemptFailure { service: (*service).clone(), reason: reason.to_owned() };
+        let failure = AttemptFailure::new(service, reason.to_owned());
         plan.steps.push(Step::Fail { attempt: record.intent.desired.clone(), task: None, failure });
     }
     for service in kept {

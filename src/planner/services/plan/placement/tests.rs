@@ -254,7 +254,7 @@ fn deploy_without_capacity_for_all_replicas_fails() {
         view.tasks = vec![task("web", 1, node(1))];
         deploy(&mut view, ServiceTarget { fingerprint: fingerprint.into(), ..large(3) });
         let reason = "no member has the 4.7 GiB of free memory that it reserves".to_owned();
-        let failure = raptor_model::AttemptFailure { service: "web".to_owned(), reason };
+        let failure = raptor_model::AttemptFailure::without_member("web", reason);
         let steps = dry_run(view, &members(2));
         assert!(
             steps.contains(&Step::Fail { attempt: "b".into(), task: None, failure }),
