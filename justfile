@@ -77,8 +77,8 @@ simulate-agents seeds="0..5000":
     SEEDS={{seeds}} cargo test --locked --profile simulation --test sim random
 
 # reintroduce old bugs, and print the seed with which the simulation finds each bug
-mutants *patches:
-    tests/sim/mutants/run.sh {{patches}}
+mutants *numbers:
+    tests/sim/mutants/run.sh {{numbers}}
 
 # run the smaller simulations at length: many document histories, and a thousand members for an hour
 simulate seeds="100000":
