@@ -42,7 +42,7 @@ use crate::cloud::{Cloud, FakeDriver};
 use crate::machine::Machine;
 use crate::machine::copier::{DATA_FILE, read_volume};
 use crate::network::Network;
-use crate::process::Process;
+use crate::process::{Pace, Process};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_raptor");
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -61,7 +61,7 @@ fn on_fake_machine(check: impl AsyncFnOnce(Arc<Machine>) + 'static) {
         machine.set_time(now);
         network.transfer(now, std::slice::from_ref(&machine));
         run_with(machine.clone(), || machine.supervise());
-        if process.run(POLL_INTERVAL).is_some() {
+        if process.run(Pace::Gradual(POLL_INTERVAL)).is_some() {
             return;
         }
     }

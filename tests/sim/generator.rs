@@ -11,8 +11,8 @@ use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 
 use crate::history::History;
-use crate::succession;
 use crate::workload::App;
+use crate::{handovers, succession, topology};
 
 // A name that appears several times is more likely.
 const STATELESS_OPERATIONS: &[&str] = &[
@@ -33,6 +33,8 @@ const DATA_OPERATIONS: &[&str] = &[
 ];
 const ROLLOUTS: &str =
     "deploy deploy deploy deploy deploy-crashing deploy-crashing deploy-crashing remove";
+const SECRET_OPERATIONS: &str =
+    "replace-recovery-key replace-recovery-key replace-recovery-key set-secret spawn evict";
 const FLEET_OPERATIONS: &str = "resize resize spawn destroy destroy prune move set-secret status";
 
 /// The faults during which a member misses what the others do.
@@ -66,13 +68,18 @@ struct Generator {
 }
 
 pub fn generate(seed: u64) -> History {
-    if seed % 16 == 3 {
-        return succession::replacements(seed);
+    match seed % 16 {
+        3 => succession::replacements(seed),
+        4 => succession::late_return(seed),
+        9 => topology::generate(seed),
+        13 => handovers::outdated_coordinator(seed),
+        14 => handovers::slow_rollouts(seed),
+        15 => handovers::changing_owners(seed),
+        _ => mix_episodes(seed),
     }
-    if seed % 16 == 4 {
-        return succession::late_return(seed);
-    }
+}
 
+fn mix_episodes(seed: u64) -> History {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     let app_count = if rng.random_ratio(1, 5) { 2 } else { 1 };
     let weighted =
@@ -117,7 +124,9 @@ pub fn generate(seed: u64) -> History {
         generator.episode();
     }
     // This comes last, because a later command would hide which side has won.
-    if generator.rng.random_ratio(1, 4) {
+    if seed % 16 == 11 {
+        generator.secret_race();
+    } else if generator.rng.random_ratio(1, 4) {
         generator.conflict();
     } else if generator.app.has_volume() && generator.rng.random_ratio(1, 3) {
         generator.volume_conflict();
@@ -130,6 +139,10 @@ pub fn generate(seed: u64) -> History {
 impl Generator {
     fn prepare(&mut self) {
         self.push("allow-misses");
+        if self.history.seed % 16 == 8 {
+            self.push("fast-network");
+        }
+
         if self.has_rule {
             if self.history.seed.is_multiple_of(2) {
                 self.push("cloud-reads-disks");
@@ -289,11 +302,17 @@ impl Generator {
     /// Adds an episode in which each side of a partition gives a volume a different owner.
     fn volume_conflict(&mut self) {
         self.split("standby standby standby host");
-        if self.rng.random_ratio(2, 3) {
+        if self.rng.random_ratio(3, 4) {
             self.push("pause-writes");
         }
 
-        self.command("move move move recover drain", "after-victim");
+        if self.rng.random_ratio(2, 3) {
+            // A random target is often on the other side, and the move then changes nothing.
+            let app = self.app.name();
+            self.push(format!("on after-victim move {app} bystander-of-{app}"));
+        } else {
+            self.command("move recover drain", "after-victim");
+        }
         self.push("await-commands");
         self.command("recover", "victim");
         self.push("await-commands");
@@ -331,6 +350,23 @@ impl Generator {
 
         self.command("set-secret", "victim");
         self.command("spawn evict set-secret", "after-victim");
+        self.push("await-commands");
+    }
+
+    /// Adds an episode in which several commands change a secret and its readers at once, so that a
+    /// command writes after the value that it has read was replaced.
+    fn secret_race(&mut self) {
+        self.push("heal");
+        self.command("set-secret", "any");
+        self.push("await-commands");
+        self.wait(3000);
+
+        self.fault("slow-disk", "any", 20);
+        self.command("set-secret", "victim victim any");
+        for _ in 0..self.rng.random_range(1..=2) {
+            self.wait(300);
+            self.command(SECRET_OPERATIONS, "victim victim any");
+        }
         self.push("await-commands");
     }
 
@@ -414,7 +450,7 @@ impl Generator {
             "destroy" => self.machine("any any host"),
             "resize" => self.rng.random_range(2..=5).to_string(),
             "set-config" | "set-secret" => format!("key{number}"),
-            "status" | "spawn" | "prune" => String::new(),
+            "status" | "spawn" | "prune" | "replace-recovery-key" => String::new(),
             _ => app.to_owned(),
         };
         let operator = self.machine(operators);

@@ -90,6 +90,8 @@ pub enum Step {
     /// Switches the clients of the apps with volumes on or off.
     SetWriting(bool),
     LetCloudReadDisks,
+    /// Gives every link a round-trip time below a millisecond from now on.
+    MakeNetworkFast,
     /// Lets later steps miss their target. The generator cannot know the state in which its steps
     /// will run.
     AllowMisses,
@@ -207,6 +209,7 @@ impl Step {
             ["heal"] => Self::Heal,
             ["allow-misses"] => Self::AllowMisses,
             ["cloud-reads-disks"] => Self::LetCloudReadDisks,
+            ["fast-network"] => Self::MakeNetworkFast,
             ["pause-writes"] => Self::SetWriting(false),
             ["resume-writes"] => Self::SetWriting(true),
             ["kill-commands"] => Self::KillCommands,

@@ -2,7 +2,8 @@
 //! guarantee behind each invariant.
 //!
 //! The checks look at the fake machines: their tasks, gateways and files. They read the document
-//! only to learn what the operators have asked for, and never believe raptor's reports.
+//! only to learn what the operators have asked for, and do not believe raptor's reports. Routes are
+//! the exception, because they exist only inside the agents.
 
 mod commands;
 mod conditions;
@@ -10,6 +11,7 @@ mod data;
 mod fleet;
 mod notifications;
 mod recovery;
+mod routes;
 mod tasks;
 
 use std::fmt;
@@ -33,6 +35,7 @@ pub enum Invariant {
     DurableDocument,
     SecretsReachReaders,
     Convergence,
+    ShortestRoutes,
     Responsiveness,
     HonestStatus,
     RemediesWork,

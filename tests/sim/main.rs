@@ -13,6 +13,7 @@ mod agent;
 mod cloud;
 mod contracts;
 mod generator;
+mod handovers;
 mod history;
 mod invariants;
 mod machine;
@@ -24,6 +25,7 @@ mod scale;
 mod selectors;
 mod succession;
 mod timeline;
+mod topology;
 mod workload;
 mod world;
 

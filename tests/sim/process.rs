@@ -11,6 +11,7 @@ use futures_util::future::LocalBoxFuture;
 use raptor_model::Moment;
 use raptor_sys::simulation::{Kernel as _, run_with};
 use tokio::runtime::{Builder, RngSeed, Runtime, UnhandledPanic};
+use tokio::task::yield_now;
 use tokio::time::{Instant, advance, timeout_at};
 
 use crate::machine::Machine;
@@ -18,6 +19,19 @@ use crate::machine::Machine;
 /// The number of polls per round that counts as a busy loop. Computing takes no simulated time, so
 /// such a loop would never let the round finish.
 const POLLS_PER_ROUND_MAX: u32 = 50_000;
+
+/// The resolution of tokio's timers.
+const TIMER_TICK: Duration = Duration::from_millis(1);
+
+/// How the clock of a process catches up with its machine in each round.
+#[derive(Clone, Copy)]
+pub enum Pace {
+    /// The clock passes through a round of this length, and stops at each timer.
+    Gradual(Duration),
+    /// The clock jumps to the end of the round, where all due timers fire. This allows rounds that
+    /// are shorter than [`TIMER_TICK`].
+    Jumping,
+}
 
 /// A simulated process. Dropping it kills the process with all of its tasks.
 pub struct Process<T> {
@@ -67,7 +81,7 @@ impl<T> Process<T> {
     ///
     /// A process that has missed rounds finds that its clock has jumped, as after `SIGSTOP` and
     /// `SIGCONT`.
-    pub fn run(&mut self, round: Duration) -> Option<T> {
+    pub fn run(&mut self, pace: Pace) -> Option<T> {
         let deadline = self.started_at + self.machine.uptime().since(self.uptime_at_start);
         let runtime = self.runtime.as_ref()?;
         let main = self.main.as_mut()?;
@@ -75,17 +89,53 @@ impl<T> Process<T> {
 
         run_with(self.machine.clone(), || {
             runtime.block_on(async {
-                if Instant::now() > deadline + round {
-                    return None;
+                match pace {
+                    Pace::Gradual(round) => run_until(deadline, round, main).await,
+                    Pace::Jumping => jump_to(deadline, &self.polls, main).await,
                 }
-
-                let missed = (deadline - Instant::now()).saturating_sub(2 * round);
-                if !missed.is_zero() {
-                    advance(missed).await;
-                }
-                timeout_at(deadline, main).await.ok()
             })
         })
+    }
+}
+
+async fn run_until<T>(
+    deadline: Instant,
+    round: Duration,
+    main: &mut LocalBoxFuture<'static, T>,
+) -> Option<T> {
+    if Instant::now() > deadline + round {
+        return None;
+    }
+
+    let missed = (deadline - Instant::now()).saturating_sub(2 * round);
+    if !missed.is_zero() {
+        advance(missed).await;
+    }
+    timeout_at(deadline, main).await.ok()
+}
+
+/// Sets the clock to `deadline`, and runs the tasks until none of them has work.
+async fn jump_to<T>(
+    deadline: Instant,
+    polls: &AtomicU32,
+    main: &mut LocalBoxFuture<'static, T>,
+) -> Option<T> {
+    if Instant::now() > deadline + TIMER_TICK {
+        return None;
+    }
+
+    advance(deadline - Instant::now()).await;
+    loop {
+        let polls_before = polls.load(Ordering::Relaxed);
+        if let Some(result) = main.as_mut().now_or_never() {
+            return Some(result);
+        }
+
+        // Waiting for anything else would let tokio advance the clock to the next timer.
+        yield_now().await;
+        if polls.load(Ordering::Relaxed) == polls_before {
+            return None;
+        }
     }
 }
 

@@ -160,10 +160,13 @@ pub enum Operation {
     SetSecret {
         value: String,
     },
+    ReplaceRecoveryKey,
     SetConfig {
         key: String,
     },
     Status,
+    /// Sends exactly one request to this member, so that no retry can hide a failure.
+    Reach(usize),
     /// Any other command that changes nothing.
     Query(String),
     /// Any other command. The invariants expect nothing of such a command.
@@ -199,8 +202,10 @@ impl Operation {
             ["spawn"] => Self::Spawn,
             ["prune"] => Self::Prune,
             ["set-secret", value] => Self::SetSecret { value: value.to_owned() },
+            ["replace-recovery-key"] => Self::ReplaceRecoveryKey,
             ["set-config", key] => Self::SetConfig { key: key.to_owned() },
             ["status"] => Self::Status,
+            ["reach", machine] => Self::Reach(find(machine)),
             ["query", ref arguments @ ..] => Self::Query(arguments.join(" ")),
             ["raptor", ref arguments @ ..] => Self::Other(arguments.join(" ")),
             _ => reject("unknown operation"),
@@ -236,8 +241,10 @@ impl Operation {
             Self::Spawn => format!("spawn --compute-type {COMPUTE_TYPE}"),
             Self::Prune => "prune".to_owned(),
             Self::SetSecret { .. } => format!("secret set {SECRET} --select name!={OUTSIDER}"),
+            Self::ReplaceRecoveryKey => "secret recovery --new".to_owned(),
             Self::SetConfig { key } => format!("config set user.{key} true"),
             Self::Status => "status -o json".to_owned(),
+            Self::Reach(machine) => format!("net links --node {}", member(machine)),
             Self::Query(arguments) | Self::Other(arguments) => arguments.clone(),
         }
     }

@@ -28,7 +28,7 @@ use crate::invariants::{Checker, Invariant, Verdict, check_condition};
 use crate::machine::engine::TaskEventKind;
 use crate::machine::{Machine, Stage, Stall};
 use crate::network::Network;
-use crate::process::Process;
+use crate::process::{Pace, Process};
 use crate::timeline::Timeline;
 use crate::workload::{App, Operation, SERVER, merge};
 
@@ -43,7 +43,7 @@ const CONDITION_TIMEOUT: Duration = Duration::from_secs(180);
 
 pub struct World {
     pub now: Duration,
-    /// The length of a round, which is also the latency of the network.
+    /// The length of a round, which is also the latency of the network unless that is fast.
     round: Duration,
     pub machines: Vec<Arc<Machine>>,
     /// The member on each machine, in the order of `machines`.
@@ -207,6 +207,7 @@ impl World {
             Step::Let { alias, machine } => drop(self.aliases.insert(alias, machine)),
             Step::Heal => self.heal(),
             Step::AllowMisses => self.allows_misses = true,
+            Step::MakeNetworkFast => self.network.is_fast = true,
             Step::LetCloudReadDisks => self.cloud.reads_disks.store(true, Ordering::Relaxed),
             Step::SetWriting(is_writing) => self.checker.writes.is_paused = !is_writing,
             Step::Run { machine, operation } => self.start_command(machine, operation),
@@ -432,7 +433,7 @@ impl World {
         let mut process = Process::spawn(&self.machines[index], async move { request(api).await });
         loop {
             self.run_round()?;
-            if let Some(result) = process.run(self.round) {
+            if let Some(result) = process.run(self.pace()) {
                 return Ok(result);
             }
         }
@@ -446,9 +447,18 @@ impl World {
         Ok(())
     }
 
+    fn pace(&self) -> Pace {
+        if self.network.is_fast { Pace::Jumping } else { Pace::Gradual(self.round) }
+    }
+
     fn run_round(&mut self) -> Verdict {
         let previous = self.now;
         self.now += self.round;
+        if self.network.is_fast {
+            // The processes have sent these datagrams at the very end of the previous round.
+            self.network.transfer(previous, &self.machines);
+            self.now = self.network.next_arrival().map_or(self.now, |next| next.min(self.now));
+        }
         self.timeline.set_time(self.now);
         self.follow_cloud();
         self.network.transfer(self.now, &self.machines);
@@ -528,6 +538,7 @@ impl World {
     }
 
     fn run_agent(&mut self, index: usize) {
+        let pace = self.pace();
         let machine = &self.machines[index];
         let member = &mut self.members[index];
         let halts = |fault: &Fault| {
@@ -544,7 +555,7 @@ impl World {
         self.timeline.set_running(index);
         let agent = member.agent.get_or_insert_with(|| Agent::start(machine, self.is_checked));
         machine.state().stall = member.stall.take();
-        let exit = agent.process.run(self.round);
+        let exit = agent.process.run(pace);
         member.stall = machine.state().stall.take();
 
         if let Some(result) = exit {
@@ -559,11 +570,12 @@ impl World {
 
     /// Returns the indices of the commands that have exited in this round.
     fn run_commands(&mut self) -> Vec<usize> {
+        let pace = self.pace();
         let mut exited = Vec::new();
         for (index, command) in self.commands.iter_mut().enumerate() {
             let Some(process) = &mut command.process else { continue };
             self.timeline.set_running(command.machine);
-            let Some(output) = process.run(self.round) else { continue };
+            let Some(output) = process.run(pace) else { continue };
 
             let result = if output.is_success { "succeeded" } else { "failed" };
             self.timeline.record(

@@ -48,11 +48,12 @@ fn check_reachability(world: &World, command: &Command) -> Verdict {
         }
     };
     let may_have_left = (0..world.machines.len()).any(|machine| world.may_be_evicted(machine));
+    let has_missed_member = match command.operation {
+        Operation::Reach(_) => !command.has_succeeded(),
+        _ => command.has_printed("raptor cannot reach"),
+    };
 
-    if command.has_printed("raptor cannot reach")
-        && !may_have_left
-        && !world.faults.iter().any(is_recent)
-    {
+    if has_missed_member && !may_have_left && !world.faults.iter().any(is_recent) {
         return Invariant::Responsiveness.violated("a healthy member was unreachable");
     }
     Ok(())

@@ -50,14 +50,16 @@ pub struct WrappedKey {
 
 pub fn secret_keys(document: &Value) -> BTreeSet<WrappedKey> {
     let mut keys = BTreeSet::new();
-    for (id, value) in secret(document).into_iter().flat_map(|record| record.values) {
+    // `check_secret` reports an unreadable record.
+    let record = secret(document).ok().flatten();
+    for (id, value) in record.into_iter().flat_map(|record| record.values) {
         keys.extend(value.keys.into_keys().map(|reader| WrappedKey { value: id.clone(), reader }));
     }
     keys
 }
 
-fn secret(document: &Value) -> Option<SecretRecord> {
-    serde_json::from_value(document["secrets"][SECRET].clone()).expect("the secret is unreadable")
+fn secret(document: &Value) -> serde_json::Result<Option<SecretRecord>> {
+    serde_json::from_value(document["secrets"][SECRET].clone())
 }
 
 /// Checks that the outsider never had a key, and that a value must be rotated if an evicted member
@@ -87,7 +89,14 @@ fn check_former_readers(world: &World, document: &Value, record: &SecretRecord) 
 
 /// Checks that exactly the selected members can read the secret, and that they read the same value.
 pub fn check_secret(world: &mut World, document: &Value) -> Verdict {
-    let Some(record) = secret(document) else { return Ok(()) };
+    let record = match secret(document) {
+        Ok(Some(record)) => record,
+        Ok(None) => return Ok(()),
+        Err(error) => {
+            return Invariant::SecretsReachReaders
+                .violated(format!("the secret is unreadable: {error}"));
+        }
+    };
     check_former_readers(world, document, &record)?;
     let readers: BTreeSet<NodeId> =
         secret_keys(document).into_iter().map(|key| key.reader).collect();
@@ -104,6 +113,11 @@ pub fn check_secret(world: &mut World, document: &Value) -> Verdict {
 
     let mut texts = BTreeSet::new();
     for index in members {
+        // A recovery key stays on the machine that has created it, and decrypts every secret.
+        let has_recovery_key = world.commands.iter().any(|command| {
+            command.machine == index && command.operation == Operation::ReplaceRecoveryKey
+        });
+
         world.start_command(index, Operation::Query(format!("secret get {SECRET}")));
         world.await_commands()?;
 
@@ -122,7 +136,9 @@ pub fn check_secret(world: &mut World, document: &Value) -> Verdict {
         }
 
         let name = &world.machines[index].name;
-        if output.is_some() != (has_reader && name != OUTSIDER) {
+        let must_read = has_reader && name != OUTSIDER;
+        let is_right = if output.is_some() { must_read || has_recovery_key } else { !must_read };
+        if !is_right {
             return Invariant::SecretsReachReaders.violated(format!("{name} reads {output:?}"));
         }
         texts.extend(output.map(|output| output.stdout));

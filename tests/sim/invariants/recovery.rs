@@ -9,6 +9,7 @@ use serde_json::Value;
 use super::commands::{REJECTED, describe};
 use super::data::{copy_by_hand, is_copied};
 use super::fleet::{check_secret, fleet_discrepancy};
+use super::routes::check_routes;
 use super::tasks::Wish;
 use super::{Invariant, Verdict};
 use crate::history::Fault;
@@ -66,7 +67,7 @@ pub fn check_recovery(world: &mut World) -> Verdict {
 
         problems.retain(|problem| !problem.is_warning() && !is_expected_to_remain(world, problem));
         if problems.is_empty() {
-            return Ok(());
+            return check_routes(world);
         }
 
         // Data comes first, because a member with data cannot be removed.
@@ -487,6 +488,11 @@ fn remedy(world: &World, problem: &Problem) -> Vec<Operation> {
     .find_map(find)
     {
         return vec![paste(command)];
+    }
+
+    // This remedy names no command. A rule would add the member by itself, or remove it again.
+    if text.contains("add a full member") && world.survivors().len() == 1 && !world.has_rule() {
+        return vec![Operation::Spawn];
     }
     Vec::from_iter(fix)
 }

@@ -8,8 +8,8 @@ use std::path::Path;
 use axum::body::Bytes;
 use rand::RngExt as _;
 use raptor_agent::host::copier::{
-    CopierHandler, CopierJob, CopierRequest, CreateRepositoryJob, PruneJob, TakeSnapshotJob,
-    TransferJob, UnpackVolumeJob,
+    CopierHandler, CopierJob, CopierRequest, CreateRepositoryJob, PruneJob, RekeyJob,
+    TakeSnapshotJob, TransferJob, UnpackVolumeJob,
 };
 use raptor_model::snapshot::{Snapshot, SnapshotVolume};
 use raptor_snapshots::{
@@ -80,11 +80,10 @@ impl Copier<'_> {
                 }
                 json!(new_ids)
             }
+            CopierJob::Rekey(job) => json!(rekey(job)?),
             CopierJob::Check(_) => json!({}),
             CopierJob::Untrusted(job) => return Box::pin(self.run(*job)).await,
-            CopierJob::Resume(_) | CopierJob::Rekey(_) => {
-                panic!("this job is not simulated")
-            }
+            CopierJob::Resume(_) => panic!("this job is not simulated"),
         };
 
         self.work().await?;
@@ -159,6 +158,27 @@ impl Copier<'_> {
         }
         Ok(())
     }
+}
+
+/// Copies the kept snapshots to a new repository, and returns their new ids by their old ids. The
+/// fake encrypts nothing, but the ids change as they do in restic.
+fn rekey(job: RekeyJob) -> Result<BTreeMap<String, String>, SnapshotError> {
+    fs::create_dir_all(&job.new_directory).map_err(failed)?;
+    let source = LocalRepository(job.directory);
+    let target = LocalRepository(job.new_directory);
+
+    let mut new_ids = BTreeMap::new();
+    for id in job.kept {
+        let bytes = source.read(FileKind::Snapshot, &id).map_err(failed)?;
+        let mut archive: Archive = serde_json::from_slice(&bytes).map_err(failed)?;
+        archive.nonce = archive.nonce.wrapping_add(1);
+
+        let text = json!(archive).to_string();
+        let new_id = hash(&text);
+        target.write(FileKind::Snapshot, &new_id, text.into()).map_err(failed)?;
+        new_ids.insert(id, new_id);
+    }
+    Ok(new_ids)
 }
 
 /// Returns the content of a volume's data file, which is empty if the volume has no writes.
