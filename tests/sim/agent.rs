@@ -108,7 +108,7 @@ async fn sample_document(
         if records.any(|record| record.node == Some(agent.me()) && record.lifecycle.needs_engine) {
             machine.state().has_engine = true;
         }
-        for (id, member) in document["members"].as_object().into_iter().flatten() {
+        for (id, member) in document.raw()["members"].as_object().into_iter().flatten() {
             if member["eviction_proof"][0] == agent.me().to_string() {
                 machine.state().evicted_members.insert(id.parse().unwrap());
             }

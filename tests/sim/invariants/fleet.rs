@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_model::NodeId;
 use raptor_model::secret::SecretRecord;
-use serde_json::Value;
+use raptor_model::{ClusterRecords, NodeId};
 
 use super::{Invariant, Verdict};
 use crate::workload::{App, OUTSIDER, Operation, SECRET};
@@ -15,7 +14,7 @@ use crate::world::World;
 const RETIREMENT_TIME: Duration = Duration::from_secs(1);
 
 /// Describes how the cloud and the number of members differ from `document`.
-pub fn fleet_discrepancy(world: &World, document: &Value) -> Option<String> {
+pub fn fleet_discrepancy(world: &World, document: &ClusterRecords) -> Option<String> {
     let instances = world.cloud.instances();
     let rented: BTreeSet<String> =
         instances.iter().map(|instance| instance.spec.request_id.to_string()).collect();
@@ -24,7 +23,8 @@ pub fn fleet_discrepancy(world: &World, document: &Value) -> Option<String> {
         return Some(format!("the rented machine {orphan} is not in the document"));
     }
 
-    let size = usize::try_from(document["config"]["rules"]["default"]["min"].as_u64()?).unwrap();
+    let size =
+        usize::try_from(document.raw()["config"]["rules"]["default"]["min"].as_u64()?).unwrap();
     let members = world.survivors();
     // A rule keeps the operator's own machines, and the machines with data.
     let has_data = App::ALL.into_iter().any(|app| world.checker.writes.has_writes(app));
@@ -48,7 +48,7 @@ pub struct WrappedKey {
     reader: NodeId,
 }
 
-pub fn secret_keys(document: &Value) -> BTreeSet<WrappedKey> {
+pub fn secret_keys(document: &ClusterRecords) -> BTreeSet<WrappedKey> {
     let mut keys = BTreeSet::new();
     // `check_secret` reports an unreadable record.
     let record = secret(document).ok().flatten();
@@ -58,13 +58,17 @@ pub fn secret_keys(document: &Value) -> BTreeSet<WrappedKey> {
     keys
 }
 
-fn secret(document: &Value) -> serde_json::Result<Option<SecretRecord>> {
-    serde_json::from_value(document["secrets"][SECRET].clone())
+fn secret(document: &ClusterRecords) -> serde_json::Result<Option<SecretRecord>> {
+    serde_json::from_value(document.raw()["secrets"][SECRET].clone())
 }
 
 /// Checks that the outsider never had a key, and that a value must be rotated if an evicted member
 /// had its key.
-fn check_former_readers(world: &World, document: &Value, record: &SecretRecord) -> Verdict {
+fn check_former_readers(
+    world: &World,
+    document: &ClusterRecords,
+    record: &SecretRecord,
+) -> Verdict {
     for (machine, member) in world.machines.iter().zip(&world.members) {
         let state = machine.state();
         for key in state.secret_keys.iter().filter(|key| Some(key.reader) == member.id) {
@@ -72,7 +76,7 @@ fn check_former_readers(world: &World, document: &Value, record: &SecretRecord) 
                 return Invariant::SecretsReachReaders.violated("the outsider had a key");
             }
 
-            let is_evicted = document["members"][key.reader.to_string()]["evicted"] == true;
+            let is_evicted = document.raw()["members"][key.reader.to_string()]["evicted"] == true;
             if is_evicted
                 && record.values.contains_key(&key.value)
                 && !record.current_value_exposures().contains_key(&key.reader)
@@ -88,7 +92,7 @@ fn check_former_readers(world: &World, document: &Value, record: &SecretRecord) 
 }
 
 /// Checks that exactly the selected members can read the secret, and that they read the same value.
-pub fn check_secret(world: &mut World, document: &Value) -> Verdict {
+pub fn check_secret(world: &mut World, document: &ClusterRecords) -> Verdict {
     let record = match secret(document) {
         Ok(Some(record)) => record,
         Ok(None) => return Ok(()),
@@ -101,7 +105,7 @@ pub fn check_secret(world: &mut World, document: &Value) -> Verdict {
     let readers: BTreeSet<NodeId> =
         secret_keys(document).into_iter().map(|key| key.reader).collect();
     if let Some(evicted) =
-        readers.iter().find(|id| document["members"][id.to_string()]["evicted"] == true)
+        readers.iter().find(|id| document.raw()["members"][id.to_string()]["evicted"] == true)
     {
         return Invariant::SecretsReachReaders
             .violated(format!("the evicted {evicted} is still a reader"));

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use raptor_model::{Problem, ProblemKind, Reason, Subject, SubjectKind};
+use raptor_model::{ClusterRecords, Problem, ProblemKind, Reason, Subject, SubjectKind};
 use serde_json::Value;
 
 use super::commands::{REJECTED, describe};
@@ -126,11 +126,11 @@ impl Discrepancy {
 }
 
 /// Waits until the cluster has converged, and returns its document.
-fn converge(world: &mut World) -> Verdict<Value> {
+fn converge(world: &mut World) -> Verdict<ClusterRecords> {
     let start = world.now;
     let mut deadline =
         start + if world.has_rule() { FLEET_CONVERGENCE_TIME } else { CONVERGENCE_TIME };
-    let mut last = Value::Null;
+    let mut last = ClusterRecords::default();
     let mut quiet_since = world.now;
 
     while world.now < quiet_since + QUIET_TIME {
@@ -182,19 +182,19 @@ fn converge(world: &mut World) -> Verdict<Value> {
 /// Stops counting the machines that never became members, because the member that admitted them had
 /// been evicted. They have no document, and no document lists them. `documents` has one entry for
 /// each of `members`.
-fn retire_unadmitted(world: &mut World, members: &[usize], documents: &[Option<Value>]) {
-    let is_empty = |document: &Value| document["members"].is_null();
-    let received: Vec<&Value> =
+fn retire_unadmitted(world: &mut World, members: &[usize], documents: &[Option<ClusterRecords>]) {
+    let is_empty = |document: &ClusterRecords| document.raw()["members"].is_null();
+    let received: Vec<&ClusterRecords> =
         documents.iter().flatten().filter(|document| !is_empty(document)).collect();
     let mut entries =
-        received.iter().filter_map(|document| document["members"].as_object()).flatten();
+        received.iter().filter_map(|document| document.raw()["members"].as_object()).flatten();
     if !entries.any(|(_, member)| member["evicted"] == true) {
         return;
     }
 
     for (&index, own_document) in members.iter().zip(documents) {
         let id = world.id(index).to_string();
-        let is_listed = received.iter().any(|document| !document["members"][&id].is_null());
+        let is_listed = received.iter().any(|document| !document.raw()["members"][&id].is_null());
         if own_document.as_ref().is_none_or(is_empty) && !is_listed {
             world.timeline.record(Some(index), "was never admitted");
             world.members[index].has_retired = true;
@@ -202,7 +202,7 @@ fn retire_unadmitted(world: &mut World, members: &[usize], documents: &[Option<V
     }
 }
 
-fn has_dead_standby(world: &World, document: &Value) -> bool {
+fn has_dead_standby(world: &World, document: &ClusterRecords) -> bool {
     let members: Vec<_> = world.survivors().into_iter().map(|index| world.id(index)).collect();
     let records = document.deployed_apps();
     let mut standbys =
@@ -211,7 +211,7 @@ fn has_dead_standby(world: &World, document: &Value) -> bool {
 }
 
 /// Describes how the machines differ from `document`.
-fn discrepancy(world: &World, document: &Value) -> Option<Discrepancy> {
+fn discrepancy(world: &World, document: &ClusterRecords) -> Option<Discrepancy> {
     let records = document.deployed_apps();
     let coordinators = world.coordinators().len();
     if coordinators != 1 && !records.is_empty() {
@@ -220,7 +220,7 @@ fn discrepancy(world: &World, document: &Value) -> Option<Discrepancy> {
 
     let members: Vec<_> = world.survivors().into_iter().map(|index| world.id(index)).collect();
     let undrained: Vec<_> =
-        members.iter().filter(|id| document["drained"][id.to_string()].is_null()).collect();
+        members.iter().filter(|id| document.raw()["drained"][id.to_string()].is_null()).collect();
     for app in App::ALL {
         let record = records.get(app.name());
         let wish = Wish::of(app, record.map(AsRef::as_ref));
@@ -286,9 +286,9 @@ fn runs_crashing_version(world: &World, app: App, wish: &Wish) -> bool {
 }
 
 /// A merge of a removal and a change must leave all of an app or nothing.
-fn check_apps_are_whole(document: &Value) -> Verdict {
+fn check_apps_are_whole(document: &ClusterRecords) -> Verdict {
     for (name, record) in document.deployed_apps() {
-        if record.unreadable.is_some() || document["apps"][&name]["created_at"].is_null() {
+        if record.unreadable.is_some() || document.raw()["apps"][&name]["created_at"].is_null() {
             return Invariant::DurableDocument.violated(format!("only a part of {name} is left"));
         }
     }
@@ -296,20 +296,20 @@ fn check_apps_are_whole(document: &Value) -> Verdict {
 }
 
 /// Checks that acknowledged writes have survived, and that the last command for each app has won.
-fn check_commands_last(world: &World, document: &Value) -> Verdict {
+fn check_commands_last(world: &World, document: &ClusterRecords) -> Verdict {
     let members = world.survivors();
     for command in &world.commands {
         // A member that evicts itself exits, so the eviction must not depend on that member.
         if command.operation == Operation::Evict(command.machine, Removal::Evict)
             && command.has_succeeded()
             && members.len() + 1 == world.members.len()
-            && document["members"][world.id(command.machine).to_string()]["evicted"] != true
+            && document.raw()["members"][world.id(command.machine).to_string()]["evicted"] != true
         {
             return Invariant::DurableDocument.violated("an acknowledged eviction is lost");
         }
 
         if let Operation::SetConfig { key } = &command.operation {
-            let is_set = document["config"]["user"][key] == true;
+            let is_set = document.raw()["config"]["user"][key] == true;
             if !is_set && command.has_succeeded() && members.contains(&command.machine) {
                 return Invariant::DurableDocument
                     .violated(format!("the acknowledged {key} is lost"));
@@ -342,7 +342,7 @@ fn check_commands_last(world: &World, document: &Value) -> Verdict {
         let servers = world.servers(app);
         let has_won = match &last.operation {
             Operation::Deploy { version, .. } => {
-                !document["apps"][app.name()].is_null()
+                !document.raw()["apps"][app.name()].is_null()
                     && servers.iter().all(|server| version_of(&server.spec) == version)
             }
             Operation::Scale { replicas: wanted, .. } => replicas == *wanted || replicas == 0,

@@ -46,8 +46,11 @@ impl Wish {
 
         let is_decided = record.failed.contains_key(&record.intent.desired)
             || record.last_good.as_ref() == Some(record.intent.desired.revision());
-        let owner =
-            record.owners.get(&app.volume()).copied().filter(|_| record.intent.moves.is_empty());
+        let owner = record
+            .owners
+            .get(app.volume().as_str())
+            .copied()
+            .filter(|_| record.intent.moves.is_empty());
         Self { replicas, owner, revision: if is_decided { record.last_good.clone() } else { None } }
     }
 }

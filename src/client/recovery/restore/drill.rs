@@ -128,7 +128,7 @@ mod tests {
             "hooks": {"mine": null}, "rules": {"r": {"min": 3}}, "fleet": {"max": 9, "paused": true},
             "certificates": {"issuer": "internal"},
         }});
-        assert_eq!(document, expected);
+        assert_eq!(*document.raw(), expected);
         let mut bare = ClusterRecords::from(json!({}));
         disable_in_document(&mut bare, [].iter());
         assert_eq!(bare.raw()["config"]["fleet"]["paused"], true);
@@ -146,7 +146,7 @@ mod tests {
             "desired": revision, "revisions": {revision.as_str(): spec.to_canonical_json()},
         }}}));
         for change in trigger_changes("shop", "mailer", &revision, Timestamp::from_millis(1)) {
-            change.apply(&mut document).unwrap();
+            change.apply(document.raw_mut()).unwrap();
         }
 
         stop_all_services(&mut document).unwrap();
