@@ -17,12 +17,12 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use raptor_api::AgentError;
-use raptor_api::bans::BanFault;
 use raptor_api::error::format_error_chain;
 use raptor_machines::config::Home;
 use raptor_machines::initialise::{self, HomeError};
 use raptor_mesh::interfaces;
 use raptor_model::{ClusterId, Name, NodeId, Timestamp};
+use raptor_planner::problems::faults::{BanFault, Fault, abridged_names};
 use raptor_store::bans::{BanEntry, BanList, ENTRIES_MAX};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::{FileError, read_bounded, write_atomic};
@@ -38,7 +38,7 @@ use crate::cluster::controller_driver::{
     Backoff, Controller, ControllerDriver, ReconcileResult, Requeue,
 };
 use crate::cluster::facts::Fact;
-use crate::cluster::faults::{Fault, Subsystem, abridged_names};
+use crate::cluster::faults::Subsystem;
 use crate::cluster::handle::Command;
 use crate::cluster::observations::BanView;
 use crate::cluster::view::ClusterView;

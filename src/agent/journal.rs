@@ -20,9 +20,10 @@ use raptor_api::request::ListEvents;
 use raptor_api::{AgentError, MetricFamily, MetricKind};
 use raptor_machines::config::Home;
 use raptor_model::{
-    ClusterId, EVENT_SIZE_MAX, Event, EventKind, Name, NewEvent, NodeId, Problem, Reason, Role,
-    SecretKey, Subject, Timestamp,
+    ClusterId, EVENT_SIZE_MAX, Event, EventKind, Name, NewEvent, NodeId, Problem, Role, SecretKey,
+    Timestamp,
 };
+use raptor_planner::problems::members::MemberCondition;
 use raptor_store::journal::{EventError, JournalFilter, JournalStore, SeriesId, SignedEvent};
 use raptor_sys::clock::random_id;
 use raptor_sys::files::FileError;
@@ -261,27 +262,12 @@ impl JournalHandle {
 
     pub(crate) fn problems(&self, name: &Name) -> Vec<Problem> {
         let state = self.0.state.borrow();
-        let subjects = || [Subject::member(name)];
-
         let mut problems = Vec::new();
-        if let Some(error) = &state.disk_problem {
-            let message = format!(
-                "{name} cannot record events until its disk works or has free space again: {error}"
-            );
-            problems.push(Problem::new(
-                Reason::JournalIncomplete,
-                subjects(),
-                message,
-                "check that disk",
-            ));
+        if let Some(cause) = &state.disk_problem {
+            problems.push(MemberCondition::JournalNotWritten { cause }.on(name));
         }
         if state.is_damaged {
-            let message = "the journal's file was damaged";
-            let remedy = format!(
-                "the lost events will be copied from other members, if there are any; check {name}'s \
-                 disk, and then restart its agent"
-            );
-            problems.push(Problem::new(Reason::JournalIncomplete, subjects(), message, remedy));
+            problems.push(MemberCondition::JournalDamaged.on(name));
         }
         problems
     }

@@ -49,6 +49,7 @@ use raptor_mesh::{
 use raptor_model::{Genesis, Moment, Name, NodeId, Problem, SecretKey, Timestamp};
 use raptor_planner::machines::{MachineHostingCapacity, UnknownRecipients};
 use raptor_planner::nearby_workers::NearbyWorkers;
+use raptor_planner::problems::faults::Fault;
 use raptor_planner::upgrade::UpgradeProgress;
 use raptor_store::document::store::RepairNote;
 use raptor_store::document::{Document, Records};
@@ -58,7 +59,7 @@ use tokio::sync::{Notify, mpsc, watch};
 
 use crate::cluster::document::DocumentView;
 use crate::cluster::facts::ModuleReport;
-use crate::cluster::faults::{Fault, Faults};
+use crate::cluster::faults::Faults;
 use crate::cluster::handle::{EventLoopHandle, ReplySender};
 use crate::cluster::observations::INITIAL_SYNC_MAX;
 use crate::cluster::view::ViewWriter;

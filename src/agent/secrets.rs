@@ -210,7 +210,7 @@ mod tests {
     use raptor_store::document::Document;
     use raptor_store::document::testing::{admission, genesis, set, sync, write};
     use raptor_store::secrets::Decryptor;
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     use super::*;
 

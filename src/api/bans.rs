@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use raptor_model::{Reason, Timestamp};
+use raptor_model::Timestamp;
+use raptor_planner::problems::faults::BanFault;
 use raptor_store::bans::BanEntry;
 use serde::{Deserialize, Serialize};
 
@@ -98,90 +99,6 @@ pub struct BanCheck {
     /// Why the member does not enforce bans, or does so only in part.
     #[serde(default)]
     pub faults: Vec<BanFault>,
-}
-
-/// A reason why one member cannot enforce or store bans properly.
-#[derive(
-    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error,
-)]
-#[serde(tag = "type", rename_all = "snake_case")]
-pub enum BanFault {
-    /// The member shares its host, and therefore does not change the host's firewall.
-    #[error("not enforced: a machine that shares its host does not change the firewall")]
-    SharesComputer,
-    /// The agent lacks the permission to change the firewall.
-    #[error("not enforced: the agent is not allowed to change the firewall")]
-    Forbidden,
-    /// nftables has rejected the rules that enforce the bans.
-    #[error("not enforced: nftables rejects the rules ({cause})")]
-    RulesRefused {
-        /// The error message of nftables.
-        cause: String,
-    },
-    /// The member cannot list its own networks, which it must never block.
-    #[error("not enforced: {cause}")]
-    NetworksUnknown {
-        /// Why the networks could not be listed.
-        cause: String,
-    },
-    /// Lifted bans could not be removed from nftables, so they stay in effect until they expire.
-    #[error("lifted bans stay in effect until they expire: nftables keeps the rules ({cause})")]
-    NotLifted {
-        /// The error message of nftables.
-        cause: String,
-    },
-    /// The ban list could not be written to disk.
-    #[error("not on disk: {cause}")]
-    NotSaved {
-        /// Why the write failed.
-        cause: String,
-    },
-    /// The ban list on disk could not be loaded.
-    #[error("the stored list is lost: {cause}")]
-    ListLost {
-        /// Why the list could not be loaded.
-        cause: String,
-    },
-    /// The ban list has reached its size limit, so the oldest bans are dropped early.
-    #[error("the list is full ({entries}), so the oldest bans expire early")]
-    ListFull {
-        /// The number of entries in the full list.
-        entries: usize,
-    },
-    /// The member is still reading sshd's log, so it does not know all operators' addresses yet.
-    #[error("sshd's log is still being read, so an operator may be locked out for a while")]
-    LoginsUnread,
-    /// A fault that only a newer version of raptor knows.
-    #[error("a newer version of raptor reports a problem")]
-    #[serde(other)]
-    Unknown,
-}
-
-impl BanFault {
-    /// Returns the reason code under which this fault appears in the cluster's list of problems.
-    pub fn reason(&self) -> Reason {
-        match self {
-            Self::SharesComputer
-            | Self::Forbidden
-            | Self::RulesRefused { .. }
-            | Self::NetworksUnknown { .. } => Reason::BansNotEnforced,
-            Self::NotLifted { .. } => Reason::BansNotLifted,
-            Self::NotSaved { .. } => Reason::BansNotSaved,
-            Self::ListLost { .. } => Reason::BanListLost,
-            Self::ListFull { .. } => Reason::BanListFull,
-            Self::LoginsUnread => Reason::LoginsUnread,
-            Self::Unknown => Reason::Unknown,
-        }
-    }
-
-    /// Returns advice on how to fix this fault, if there is any.
-    pub fn remedy(&self) -> Option<&'static str> {
-        match self {
-            Self::Forbidden => Some("run the agent as root, with NET_ADMIN"),
-            Self::RulesRefused { .. } => Some("`modprobe nf_tables` may help"),
-            _ => None,
-        }
-    }
 }
 
 /// Sends entries of one member's ban list to another member, which merges them into its own list.

@@ -15,12 +15,12 @@ use raptor_machines::executor::backup_signing_key_change;
 use raptor_machines::recovery_key;
 use raptor_model::{
     AppRecord, ClusterId, ClusterRecords, EncryptedValue, EventKind, FieldChange, FieldPath,
-    Member, Name, NodeId, Problem, Reason, SecretOwner, SecretRecord, Selector, Subject,
-    SubjectKind,
+    Member, Name, NodeId, Problem, SecretOwner, SecretRecord, Selector,
 };
 use raptor_planner::fields;
 use raptor_planner::fields::RecoveryKeyRecord;
 use raptor_planner::machines::RecipientCandidate;
+use raptor_planner::problems::cluster::ClusterCondition;
 use raptor_store::secrets::{AgeRecipient, BACKUP_MAC_KEY_SECRET, Decryptor, Vault, seal};
 use raptor_sys::clock::{self, wall_clock};
 use serde_json::Value;
@@ -146,13 +146,7 @@ pub fn foreign_key_warnings(session: &Session, status: &AgentStatus) -> Vec<Prob
 /// Returns the warning that the cluster has the public recovery key `key`, whose private key is not
 /// on this host.
 pub fn foreign_key_warning(key: &str) -> Problem {
-    let message = format!(
-        "this computer lacks the recovery key {key}, which decrypts all secrets and backups"
-    );
-    let remedy = "run `raptor config log --all` to see who added it, or `raptor secret recovery --new` to replace \
-         it";
-    let subjects = [Subject::new(SubjectKind::RecoveryKey, key)];
-    Problem::new(Reason::ForeignRecoveryKey, subjects, message, remedy).into_warning()
+    ClusterCondition::ForeignRecoveryKey { key }.into_problem()
 }
 
 /// The suffixes of the keys of settings whose value is the name of a secret.

@@ -14,6 +14,7 @@ use raptor_machines::config::trust::Setting;
 use raptor_model::sections::{CLUSTER_SECTION, CONFIG_SECTION, UPGRADES_SECTION};
 use raptor_model::version::is_newer;
 use raptor_model::{ClusterRecords, EventKind, FieldChange, Name, Progress};
+use raptor_planner::problems::upgrade::delay_reason_and_remedy;
 use raptor_planner::upgrade::{BinaryFile, Upgrade, UpgradeMember, UpgradePhase, UpgradeView};
 use raptor_planner::{fields, upgrade};
 use raptor_sys::clock::{self, wall_clock};
@@ -153,7 +154,7 @@ pub struct MemberResult {
 impl UpgradeResult {
     fn of(upgrade: &Upgrade, view: &UpgradeView) -> Self {
         let result = |member: &UpgradeMember| {
-            let lag_reason = || Some(upgrade::delay_reason_and_remedy(upgrade, member).0);
+            let lag_reason = || Some(delay_reason_and_remedy(upgrade, member).0);
             let (result, reason) = match upgrade.phase_of(member) {
                 UpgradePhase::Done if member.reason().is_empty() => ("upgraded", None),
                 UpgradePhase::Done => ("unchanged", Some(member.reason().to_owned())),
@@ -428,8 +429,7 @@ async fn follow(
         });
         stall_timeout = if is_downloading { DOWNLOAD_STALL_TIMEOUT } else { STALL_TIMEOUT };
         if let Some(member) = pending.first() {
-            awaited =
-                format!("{}: {}", member.name, upgrade::delay_reason_and_remedy(upgrade, member).0);
+            awaited = format!("{}: {}", member.name, delay_reason_and_remedy(upgrade, member).0);
         }
     }
     Err(CommandError::remote(format!("the upgrade is waiting for {awaited}"))

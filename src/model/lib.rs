@@ -129,7 +129,8 @@ pub use member::{Member, MemberAttributes, Role, Status, is_mass_failure};
 pub use name::Name;
 pub use platform::Platform;
 pub use problem::{
-    ErrorWithAdvice, Problem, ProblemKey, ProblemKind, Reason, Severity, Subject, SubjectKind,
+    ErrorWithAdvice, Problem, ProblemKey, ProblemKind, Reason, Remedy, Severity, Subject,
+    SubjectKind,
 };
 pub use progress::{AnnotatedProgress, NoProgress, Progress};
 pub use purpose::Purpose;

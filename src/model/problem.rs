@@ -1,7 +1,8 @@
 //! The problems of a cluster, as data. `raptor status`, the web UI and notifications all show these
-//! values, and none of them writes its own description of a problem.
+//! values, and so does `raptor doctor`. Only `raptor_planner::problems` chooses their words.
 
 mod reason;
+mod remedy;
 mod subject;
 
 use std::collections::BTreeSet;
@@ -10,6 +11,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 pub use crate::problem::reason::Reason;
+pub use crate::problem::remedy::Remedy;
 pub use crate::problem::subject::{Subject, SubjectKind};
 
 /// Something that is wrong with the cluster, with advice on how to fix it.
@@ -24,8 +26,9 @@ pub struct Problem {
     pub kind: ProblemKind,
     /// One sentence that describes the problem and names the affected member or service.
     pub message: String,
-    /// Advice for the user on how to fix the problem.
-    pub remedy: String,
+    /// How the user can fix the problem.
+    #[serde(flatten)]
+    pub remedy: Remedy,
     /// The arguments of the `raptor` command that the remedy suggests, if a user can paste that
     /// command on any host. A command that loses data asks for confirmation.
     #[serde(default)]
@@ -128,7 +131,7 @@ impl Problem {
         reason: Reason,
         subjects: impl IntoIterator<Item = Subject>,
         message: impl Into<String>,
-        remedy: impl Into<String>,
+        remedy: impl Into<Remedy>,
     ) -> Self {
         Self {
             severity: Severity::Problem,
@@ -153,6 +156,11 @@ impl Problem {
     ) -> Self {
         Self::new(reason, subjects, message, format!("`raptor {command}` {effect}"))
             .with_suggested_command(command)
+    }
+
+    /// Appends `steps` to the remedy.
+    pub fn then(self, steps: impl Into<Remedy>) -> Self {
+        Self { remedy: self.remedy.then(steps), ..self }
     }
 
     /// Sets [`Self::command`], unless a shell would interpret a part of `command`.
@@ -242,6 +250,8 @@ pub struct ErrorWithAdvice {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remedy: Option<String>,
 }
+
+impl std::error::Error for ErrorWithAdvice {}
 
 impl fmt::Display for ErrorWithAdvice {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {

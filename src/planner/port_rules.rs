@@ -9,14 +9,14 @@ use raptor_model::exposure::Scope;
 use raptor_model::sections::{FORMER_PORT_RULES_SECTION, MEMBERS_SECTION};
 use raptor_model::service::PublishedPort;
 use raptor_model::{
-    AppRecords, ClusterRecords, FieldChange, FieldPath, MemberRecord, Name, Problem, Reason,
-    Subject,
+    AppRecords, ClusterRecords, FieldChange, FieldPath, MemberRecord, Name, Problem,
 };
 use serde::Deserialize as _;
 use serde_json::{Map, Value, json};
 
 use crate::docker_user::{PortRules, is_meant_for_all_members};
 use crate::fields::{FILTERED_SERVICES_KEY, PORT_RULES_KEY};
+use crate::problems::apps::AppCondition;
 use crate::services::deploy::running_spec;
 
 /// The sections of the document that [`former_rules`] reads.
@@ -147,20 +147,11 @@ pub fn warnings(former: &[FormerRules], apps: &AppRecords) -> Vec<Problem> {
                     services.insert(full_name);
                 }
             }
-            if services.is_empty() {
-                continue;
+            if !services.is_empty() {
+                warnings.push(
+                    AppCondition::FormerRulesApply { member: name, services: &services }.of(app),
+                );
             }
-
-            let services = Vec::from_iter(services).join(", ");
-            let message = format!(
-                "the DOCKER-USER rules of the former member {name} still restrict the ports of {services}"
-            );
-            let remedy = "add the rules that you still need on the members that run the app, and then \
-                          drop the old rules with `raptor deploy --allow-firewall-bypass`";
-            let subjects = [Subject::app(app)];
-            warnings.push(
-                Problem::new(Reason::FirewallBlocksPort, subjects, message, remedy).into_warning(),
-            );
         }
     }
     warnings

@@ -1,13 +1,25 @@
-//! Builds the cluster's list of problems, which `raptor status`, `raptor plan` and the web UI show.
+//! Chooses the words of every [`Problem`]. No other module creates one.
+//!
+//! This file derives the problems that follow from the status of the apps and the fleet. Other code
+//! reports what it has found as a *condition*: a variant that carries facts, from the module for
+//! [`members`], [`apps`], [`volumes`], the [`cluster`], or the [`hosts`] that `doctor` examines.
 
+pub mod apps;
 mod causes;
+pub mod cluster;
+pub mod faults;
+pub mod hosts;
 mod jobs;
+pub mod members;
+pub mod missing_members;
+pub mod upgrade;
+pub mod volumes;
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use raptor_model::gateway::{HTTP_PORT, HTTPS_PORT, ListenerError};
-use raptor_model::{Name, Problem, Reason, Severity, Subject, SubjectKind};
+use raptor_model::{Name, Problem, Reason, Remedy, Severity, Subject, SubjectKind, steps};
 
 use crate::machines::{BlockReason, BlockedAction, FleetPlan};
 use crate::problems::causes::{Dependencies, group_by_cause};
@@ -18,9 +30,27 @@ use crate::services::status::{
     UnpublishedPort,
 };
 
-/// The advice for a port that is closed because no user has agreed to open it on a public address.
-pub const CONSENT_REMEDY: &str = "run `raptor deploy`, which asks whether to open it; to keep it closed, \
-    set `x-scope: private` on the port";
+/// Returns the advice for a port that is closed because no user has agreed to open it on a public
+/// address.
+pub fn consent_remedy() -> Remedy {
+    steps![
+        "run `raptor deploy`, which asks whether to open it",
+        "to keep it closed, set `x-scope: private` on the port",
+    ]
+}
+
+/// Returns the advice if port 80 or 443 does not lead to the gateway.
+pub fn share_web_ports() -> Remedy {
+    steps![
+        "leave the port to raptor, or make sure that the web server on it is running and forwards all \
+         other host names to the ports in certificates.http_port and certificates.https_port",
+        "the guide \"Run beside nginx or Caddy\" has the configuration, including \
+         gateway.proxy_protocol_ports",
+    ]
+}
+
+const CHANGE_RANGE_REMEDY: &str =
+    "choose another range with `raptor config set mesh.ipv4_range NETWORK`";
 
 /// The advice for a rule that would be unable to replace a failed machine.
 pub const REPLACEMENT_REMEDY: &str = "add a spare host with `raptor pool add USER@HOST`, install Docker \
@@ -88,12 +118,6 @@ pub fn unreachable_agent_problem(why: &str) -> Problem {
     unknown(Reason::AgentUnreachable, None, "the cluster", why)
 }
 
-/// Returns the problem of a reachable member that does not report its tasks.
-pub fn unreported_tasks_problem(member: &Name) -> Problem {
-    let what = format!("the tasks on {member}");
-    unknown(Reason::TasksUnknown, Some(Subject::member(member)), &what, "it does not report them")
-}
-
 /// Returns a problem which says that the state of `what` is unknown, for the reason `why`.
 fn unknown(reason: Reason, subject: Option<Subject>, what: &str, why: &str) -> Problem {
     let message = format!("the state of {what} is unknown: {why}");
@@ -104,10 +128,15 @@ fn unknown(reason: Reason, subject: Option<Subject>, what: &str, why: &str) -> P
 /// fleet actions.
 fn fleet_problems(fleet: &FleetPlan) -> Vec<Problem> {
     let problem =
-        |reason, subject: Option<Subject>, message: String, remedy: Option<(&str, &str)>| {
-            let (command, effect) =
-                remedy.unwrap_or(("plan", "shows what the cluster is doing about it"));
-            Problem::with_command(reason, subject, message, command, effect)
+        |reason, subject: Option<Subject>, message: String, advice: Option<FleetAdvice>| {
+            let advice = advice.unwrap_or(FleetAdvice::new(
+                "plan",
+                "shows what the cluster is doing about it",
+                &[],
+            ));
+            let later: Remedy = advice.later.iter().map(|step| (*step).to_owned()).collect();
+            Problem::with_command(reason, subject, message, advice.command, advice.effect)
+                .then(later)
         };
     let rule_subject = |rule: &String| Subject::new(SubjectKind::Rule, rule);
 
@@ -139,12 +168,13 @@ fn fleet_problems(fleet: &FleetPlan) -> Vec<Problem> {
     for name in &fleet.overdue {
         let message = format!("{name} has expired, but has not been destroyed");
         let command = format!("destroy {name}");
-        let remedy = Some((command.as_str(), "destroys it, or says why it cannot"));
-        problems.push(problem(
+        let effect = "destroys it, or says why it cannot";
+        problems.push(Problem::with_command(
             Reason::MachineOverdue,
-            Some(Subject::member(name)),
+            [Subject::member(name)],
             message,
-            remedy,
+            &command,
+            effect,
         ));
     }
 
@@ -159,29 +189,48 @@ fn fleet_problems(fleet: &FleetPlan) -> Vec<Problem> {
     problems
 }
 
-/// Returns the command that unblocks a fleet action, and a description of its effect. Returns
-/// `None` if the user need not act.
-fn fleet_remedy(wait: &BlockedAction) -> Option<(&'static str, &'static str)> {
+/// The command that unblocks a fleet action, what it does, and what the user does next.
+struct FleetAdvice {
+    command: &'static str,
+    effect: &'static str,
+    later: &'static [&'static str],
+}
+
+impl FleetAdvice {
+    fn new(command: &'static str, effect: &'static str, later: &'static [&'static str]) -> Self {
+        Self { command, effect, later }
+    }
+}
+
+/// Returns the advice for a blocked fleet action, or `None` if the user need not act.
+fn fleet_remedy(wait: &BlockedAction) -> Option<FleetAdvice> {
     Some(match wait.why {
-        BlockReason::Paused => (RESUME_HEALING, "resumes healing"),
-        BlockReason::NoDriver | BlockReason::BackOff => {
-            ("plan", "says why; check that a member can use the rule's compute type")
-        }
+        BlockReason::Paused => FleetAdvice::new(RESUME_HEALING, "resumes healing", &[]),
+        BlockReason::NoDriver | BlockReason::BackOff => FleetAdvice::new(
+            "plan",
+            "says why",
+            &["check that a member can use the rule's compute type"],
+        ),
         BlockReason::FleetMaximum | BlockReason::RateLimited => {
-            ("rule ls", "shows the rule; lower it, or raise the limit")
+            FleetAdvice::new("rule ls", "shows the rule", &["lower it, or raise the limit"])
         }
-        BlockReason::TooManyUnhealthy => (
+        BlockReason::TooManyUnhealthy => FleetAdvice::new(
             "members",
-            "shows which members have failed; start them, or remove them with `raptor prune`",
+            "shows which members have failed",
+            &["start them, or remove them with `raptor prune`"],
         ),
-        BlockReason::HasData => (
+        BlockReason::HasData => FleetAdvice::new(
             "volume ls",
-            "shows the data; save it, then destroy the machine. `raptor volume rm PATH` forgets an absolute \
-             path of a removed app",
+            "shows the data",
+            &[
+                "save it, then destroy the machine. `raptor volume rm PATH` forgets an absolute path of a removed app",
+            ],
         ),
-        BlockReason::Unmanaged | BlockReason::NeededElsewhere => {
-            ("plan", "names the machine; remove it yourself, or change the rule")
-        }
+        BlockReason::Unmanaged | BlockReason::NeededElsewhere => FleetAdvice::new(
+            "plan",
+            "names the machine",
+            &["remove it yourself, or change the rule"],
+        ),
         _ => return None,
     })
 }
@@ -190,8 +239,8 @@ fn app_problems(app: &AppStatus) -> Vec<Problem> {
     let name = &app.app;
     let why = app.error.as_deref().unwrap_or_default();
     let deploy = |reason, message: String, command: &str| {
-        let effect = "shows more; then deploy again";
-        Problem::with_command(reason, [Subject::app(name)], message, command, effect)
+        Problem::with_command(reason, [Subject::app(name)], message, command, "shows more")
+            .then("then deploy again")
     };
 
     let mut problems = app.problems.clone();
@@ -249,7 +298,7 @@ fn service_problems(app: &AppStatus, service: &ServiceReport) -> Vec<Problem> {
         let members = closed.members.iter().map(Subject::member);
         let subjects = ports.chain(members).chain([subject.clone()]);
         problems.push(
-            Problem::new(Reason::PortAwaitsConsent, subjects, message, CONSENT_REMEDY)
+            Problem::new(Reason::PortAwaitsConsent, subjects, message, consent_remedy())
                 .into_warning(),
         );
     }
@@ -264,14 +313,8 @@ fn service_problems(app: &AppStatus, service: &ServiceReport) -> Vec<Problem> {
     problems
 }
 
-/// The remedy if port 80 or 443 does not lead to the gateway.
-pub const SHARE_WEB_PORTS: &str = "leave the port to raptor, or make sure that the web server on it \
-    is running and forwards all other host names to the ports in certificates.http_port and \
-    certificates.https_port; the guide \"Run beside nginx or Caddy\" has the configuration, \
-    including gateway.proxy_protocol_ports";
-
 fn port_problem(service: &Subject, port: &UnpublishedPort) -> Problem {
-    let problem = |reason, place: &dyn Display, remedy: &str| {
+    let problem = |reason, place: &dyn Display, remedy: Remedy| {
         let members = port.members.iter().map(Subject::member);
         let subjects = members.chain([service.clone(), Subject::new(SubjectKind::Port, place)]);
         Problem::new(reason, subjects, format!("{}: {}", service.name, port.message), remedy)
@@ -281,32 +324,38 @@ fn port_problem(service: &Subject, port: &UnpublishedPort) -> Problem {
         ListenerError::Taken { port: number, .. }
             if port.forwarding == Some(ForwardingFault::BehindLogin) =>
         {
-            let remedy = "let the web server forward OPTIONS requests with the header Raptor-Probe \
-                without a login; they never reach the app";
+            let remedy = steps![
+                "let the web server forward OPTIONS requests with the header Raptor-Probe without a login",
+                "they never reach the app",
+            ];
             problem(Reason::PortTaken, number, remedy).into_warning()
         }
         ListenerError::Taken { port: port @ (HTTP_PORT | HTTPS_PORT), .. } => {
-            problem(Reason::PortTaken, port, SHARE_WEB_PORTS)
+            problem(Reason::PortTaken, port, share_web_ports())
         }
         ListenerError::Taken { port, .. } => problem(
             Reason::PortTaken,
             port,
-            "stop the process that uses the port, or publish another port",
+            steps!["stop the process that uses the port, or publish another port"],
         ),
         ListenerError::Conflict { address, .. } => problem(
             Reason::PortConflict,
             address,
-            "give one of the two services another port, host or path",
+            steps!["give one of the two services another port, host or path"],
         ),
         ListenerError::Denied { address } => problem(
             Reason::PortDenied,
             address,
-            "publish port 1024 or higher, or name members with root in the port's `x-machines`",
+            steps![
+                "publish port 1024 or higher, or name members with root in the port's `x-machines`"
+            ],
         ),
         ListenerError::Failed { address, .. } => problem(
             Reason::PortFailed,
             address,
-            "check the address, or name the members that have it in the port's `x-machines`",
+            steps![
+                "check the address, or name the members that have it in the port's `x-machines`"
+            ],
         ),
     }
 }
@@ -322,62 +371,63 @@ fn task_problem(subject: &Subject, service: &ServiceReport) -> Option<Problem> {
     let message = format!("{name}{place}: {}", task.note);
     let subjects = task.node.iter().map(Subject::member).chain([subject.clone()]);
     let reason = if task.is_unstoppable { Reason::TaskNotStopped } else { Reason::TaskRestarts };
-    let Remedy { text, command } = task_remedy(name, task);
-    let problem = Problem::new(reason, subjects, message, text).with_suggested_command(&command);
+    let TaskAdvice { remedy, command } = task_remedy(name, task);
+    let problem = Problem::new(reason, subjects, message, remedy).with_suggested_command(&command);
     Some(problem.into_warning_if(severity == Severity::Warning))
 }
 
 /// What the user should do about a problem.
-struct Remedy {
+struct TaskAdvice {
     /// The advice, which quotes the command.
-    text: String,
+    remedy: Remedy,
     /// The arguments of the suggested `raptor` command.
     command: String,
 }
 
 /// Returns the remedy for a `task` of `service` that is not ready, or that keeps restarting.
-fn task_remedy(service: &str, task: &TaskReport) -> Remedy {
+fn task_remedy(service: &str, task: &TaskReport) -> TaskAdvice {
     if task.is_unstoppable {
         let command = format!("service tasks {service}");
-        let text = format!(
+        let remedy = steps![
             "restart Docker or the machine that runs the task (`raptor {command}` names it)"
-        );
-        return Remedy { text, command };
+        ];
+        return TaskAdvice { remedy, command };
     }
 
     if task.is_out_of_memory {
         let command = format!("top {} --since 1h", task.id.app());
-        let mut text =
+        let mut remedy =
             format!("free memory on its member (`raptor {command}` shows the memory usage)");
         // A process task has no memory limit.
         if task.is_container {
-            text = format!("raise its `mem_limit` and run `raptor deploy`, or {text}");
+            remedy = format!("raise its `mem_limit` and run `raptor deploy`, or {remedy}");
         }
-        return Remedy { text, command };
+        return TaskAdvice { remedy: remedy.into(), command };
     }
 
     if task.state == TaskStateSummary::Ended {
         let command = format!("service restart {service}");
-        let text = format!(
+        let remedy = steps![
             "run `raptor {command}` to start it again (`raptor logs {service}` shows why it exited)"
-        );
-        return Remedy { text, command };
+        ];
+        return TaskAdvice { remedy, command };
     }
 
     let command = format!("logs {service}");
     if task.state == TaskStateSummary::Starting && task.restarts == 0 {
-        let text = format!(
-            "wait if it starts slowly; otherwise correct the cause that `raptor {command}` shows"
-        );
-        return Remedy { text, command };
+        let remedy = steps![
+            "wait if it starts slowly",
+            "otherwise correct the cause that `raptor {command}` shows"
+        ];
+        return TaskAdvice { remedy, command };
     }
 
     // Only the task's own process knows why it fails, so no raptor command is certain to fix it.
-    let text = format!(
+    let remedy = steps![
         "correct the cause that `raptor {command}` shows, then run `raptor deploy`, or \
          `raptor service restart {service}` if the app has not changed"
-    );
-    Remedy { text, command }
+    ];
+    TaskAdvice { remedy, command }
 }
 
 /// Returns the problem of a long-running service that has fewer ready tasks than it should.
@@ -411,12 +461,12 @@ fn readiness_problem(
     };
 
     let unready = tasks.iter().filter(|task| task.state != TaskStateSummary::Ready);
-    let Remedy { text, command } = match unready.clone().find(|task| !task.id.is_one_off()) {
+    let TaskAdvice { remedy, command } = match unready.clone().find(|task| !task.id.is_one_off()) {
         Some(task) if service.engine_problems.is_empty() => task_remedy(name, task),
         _ => {
             let command = format!("service inspect {name}");
-            Remedy {
-                text: format!("run `raptor {command}` to see what it is waiting for"),
+            TaskAdvice {
+                remedy: steps!["run `raptor {command}` to see what it is waiting for"],
                 command,
             }
         }
@@ -431,7 +481,7 @@ fn readiness_problem(
             .extend(service.engine_problems.iter().flat_map(|problem| problem.subjects.clone()));
     }
 
-    let problem = Problem::new(reason, subjects, message, text).with_suggested_command(&command);
+    let problem = Problem::new(reason, subjects, message, remedy).with_suggested_command(&command);
     Some(problem.into_warning_if(is_harmless))
 }
 

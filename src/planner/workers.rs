@@ -12,7 +12,8 @@ use raptor_model::gateway::{Protocol, WorkerAccess, service_port_name};
 use raptor_model::secret::{access_denial_reason, is_unmanaged_value};
 use raptor_model::service::{Mount, PortProtocol, PublishedPort};
 use raptor_model::{
-    AppRecords, AppSpec, ImageReference, MemberAttributes, NodeId, SecretRecords, ServiceSpec,
+    AppRecords, AppSpec, ImageReference, MemberAttributes, NodeId, Remedy, SecretRecords,
+    ServiceSpec,
 };
 
 use crate::services::desired::owning_service;
@@ -36,16 +37,22 @@ pub struct Worker {
     pub is_local: bool,
 }
 
-/// Turns a worker's text into one line of limited length, and puts [`WORKER_MARK`] before any
-/// advice in it. In raptor's messages, advice follows the first semicolon, and commands stand
-/// between backticks.
-pub fn mark_worker_text(text: &str) -> String {
-    let line = printable_prefix(text, TEXT_LENGTH_MAX);
+/// How many steps of a worker's remedy are shown.
+const STEPS_MAX: usize = 5;
 
-    // The message and the advice may be shown apart, so each needs its own mark.
-    let message = line.split_once("; ").map_or(line.as_str(), |(message, _)| message);
-    let prefix = if message.contains('`') { WORKER_MARK } else { "" };
-    format!("{prefix}{}", line.replacen("; ", &format!("; {WORKER_MARK}"), 1))
+/// Turns a worker's text into one line of limited length. Puts [`WORKER_MARK`] before it, if it has
+/// the punctuation with which it could pass for raptor's advice or for a command.
+pub fn mark_worker_text(text: &str) -> String {
+    if text.contains([';', '`']) {
+        mark_worker_advice(text)
+    } else {
+        printable_prefix(text, TEXT_LENGTH_MAX)
+    }
+}
+
+/// Marks each step of a remedy that a worker may have chosen.
+pub fn mark_worker_remedy(remedy: &Remedy) -> Remedy {
+    remedy.steps().iter().take(STEPS_MAX).map(|step| mark_worker_advice(step)).collect()
 }
 
 /// Like [`mark_worker_text`], but marks the whole text as advice, however harmless it looks.

@@ -14,7 +14,6 @@ use std::io::{self, PipeReader, PipeWriter};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use http_body_util::BodyExt as _;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::io::{

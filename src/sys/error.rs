@@ -68,11 +68,23 @@ pub enum SystemError {
     },
 }
 
-/// Returns whether an error message, such as one from another process or member, says that a disk
-/// is full.
-pub fn mentions_full_disk(error: &str) -> bool {
-    let error = error.to_ascii_lowercase();
-    error.contains("no space left") || error.contains("disk quota exceeded")
+/// Returns whether a full disk has caused `error`.
+pub fn is_full_disk(error: &(dyn std::error::Error + 'static)) -> bool {
+    std::iter::successors(Some(error), |error| error.source()).any(|cause| {
+        if let Some(cause) = cause.downcast_ref::<io::Error>()
+            && matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+        {
+            return true;
+        }
+        // Container engines pass on the kernel's error only as text.
+        mentions_full_disk(&cause.to_string())
+    })
+}
+
+/// Returns whether the `output` of another program has the kernel's words for a full disk.
+pub fn mentions_full_disk(output: &str) -> bool {
+    let output = output.to_ascii_lowercase();
+    output.contains("no space left") || output.contains("disk quota exceeded")
 }
 
 impl From<FileError> for SystemError {

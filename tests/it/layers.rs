@@ -118,6 +118,18 @@ fn code_asks_for_members_by_purpose_and_not_by_role() {
 }
 
 #[test]
+fn only_one_module_chooses_the_words_of_problems() {
+    for (path, code) in shipped_code("src") {
+        let is_wording = ["src/planner/problems", "src/model/problem"]
+            .iter()
+            .any(|module| path.with_extension("").starts_with(module));
+        let creates = ["Problem::new(Reason::", "Problem::with_command(", "steps!["];
+        let creates = creates.iter().any(|call| code.replace(['\n', ' '], "").contains(call));
+        assert!(is_wording || !creates, "{} must report a condition instead", path.display());
+    }
+}
+
+#[test]
 fn client_library_does_not_use_the_terminal() {
     for (path, code) in shipped_code("src/client") {
         for word in ["clap", "indicatif", "is_terminal", "termios", "ctrl_c"] {

@@ -12,9 +12,9 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use raptor_api::bans::BanFault;
 use raptor_machines::operator_logins::{LOGINS_MAX, Logins, recorded};
 use raptor_model::Timestamp;
+use raptor_planner::problems::faults::BanFault;
 use raptor_store::bans::LOGIN_PROTECTION_TTL;
 use raptor_sys::clock::wall_clock;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncSeekExt as _, BufReader};

@@ -7,11 +7,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use raptor_api::AgentError;
 use raptor_api::bans::{
-    AddBans, BanChange, BanCheck, BanFault, BanOverview, BanRow, CheckBans, CompareBans, ListBans,
-    PushBans, RemoveBans,
+    AddBans, BanChange, BanCheck, BanOverview, BanRow, CheckBans, CompareBans, ListBans, PushBans,
+    RemoveBans,
 };
 use raptor_machines::operator_logins;
 use raptor_model::{Name, Purpose, Status};
+use raptor_planner::problems::faults::BanFault;
 use raptor_store::bans::{Origin, TEXT_SIZE_MAX, TTL_MAX};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::sync::lock;

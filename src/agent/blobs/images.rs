@@ -51,7 +51,7 @@ use raptor_runtime::{
 use raptor_store::secrets::Vault;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::docker::DockerError;
-use raptor_sys::error::{SystemError, mentions_full_disk};
+use raptor_sys::error::{SystemError, is_full_disk};
 use raptor_sys::files::create_directory;
 use raptor_sys::sync::lock;
 use serde::de::DeserializeOwned;
@@ -783,7 +783,7 @@ impl ImageSource for Images {
 
         // The operating system's error may have arrived as text, for example from another member.
         let error = ImageCopyError::Members(failures);
-        if mentions_full_disk(&error.to_string()) {
+        if is_full_disk(&error) {
             return Err(ImageCopyError::NoSpace(error.into()));
         }
         Err(error)

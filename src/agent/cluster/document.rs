@@ -20,14 +20,13 @@ use raptor_model::{
 };
 use raptor_planner::machines::ADOPTED_COMPUTE_TYPE;
 use raptor_planner::port_rules::FormerRules;
+use raptor_planner::problems::faults::Fault;
 use raptor_planner::services::volumes::describe_data_by_member;
 use raptor_planner::upgrade::Upgrade;
 use raptor_planner::workers::{Grant, Grants};
 use raptor_planner::{member_overview, port_rules};
 use raptor_store::document::{ChangedPaths, Document, Ipv4Assignments, Records};
 use serde_json::{Value, json};
-
-use crate::cluster::faults::Fault;
 
 /// The key of the configuration that holds the user's own values.
 const USER_VALUES: &str = "user";

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use raptor_model::pool::SpareState;
-use raptor_model::{Name, Problem, Purpose, Reason, Role, Subject, SubjectKind};
+use raptor_model::{Name, Problem, Role};
+use raptor_planner::problems::faults::Fault;
+use raptor_planner::problems::members::ModuleCondition;
 use raptor_planner::upgrade::UpgradeProgress;
-use raptor_planner::workers::{mark_worker_advice, mark_worker_text};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::faults::{Fault, Subsystem, abridged_names};
+use crate::cluster::faults::Subsystem;
 
 /// Something that a feature has found out about this machine, and that gossip carries to all
 /// members.
@@ -84,36 +85,16 @@ impl ModuleReport {
     /// Converts the report into a problem of `members`, which all have sent this report and have
     /// this `role`.
     pub(crate) fn to_problem(&self, members: &[Name], role: Role) -> Problem {
-        // A worker chooses the name too, and could blame another member or forge a remedy with it.
-        let is_forbidden = |character: char| !character.is_ascii_alphanumeric() && character != '-';
-        let module = self.module.replace(is_forbidden, "_");
-
-        let mut text = self.text.as_str();
-        let mut remedy = match &self.remedy {
-            Some(advice) if !role.may(Purpose::AdviseOperator) => mark_worker_advice(advice),
-            Some(advice) => advice.clone(),
-            None => "see the module's log there".to_owned(),
+        let condition = match self.cause {
+            Some(ModuleCause::Silent) => ModuleCondition::Silent,
+            cause => ModuleCondition::Unhealthy {
+                text: &self.text,
+                advice: self.remedy.as_deref(),
+                lacks_engine: cause == Some(ModuleCause::Engine),
+            },
         };
-        let reason = match self.cause {
-            Some(ModuleCause::Silent) => {
-                text = "its health is unknown, because it has stopped reporting";
-                remedy = format!(
-                    "run `raptor slave` to start the module again. If it was removed, delete \
-                     `health/{module}` in raptor's home directory there"
-                );
-                Reason::ModuleSilent
-            }
-            Some(ModuleCause::Engine) => Reason::ModuleLacksEngine,
-            Some(ModuleCause::Unknown) | None => Reason::ModuleUnhealthy,
-        };
-
-        let mut message = format!("{module} on {}: {text}", abridged_names(members));
-        if !role.may(Purpose::AdviseOperator) {
-            message = mark_worker_text(&message);
-        }
-        let subjects =
-            members.iter().map(Subject::member).chain([Subject::new(SubjectKind::Module, module)]);
-        Problem::new(reason, subjects, message, remedy)
+        condition
+            .on(&self.module, members, role)
             .into_warning_if(self.level == ModuleReportLevel::Warning)
     }
 }

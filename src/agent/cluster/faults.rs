@@ -1,24 +1,11 @@
-//! The faults that a member detects in itself and publishes to all members in its gossip facts.
-//!
-//! A fault carries facts, and no advice. The member that reads it chooses the words, so a worker
-//! cannot write the remedy. Each `cause` is the text of an error, which is only ever shown in the
-//! message.
-
-mod wording;
+//! The [`Fault`]s of one member, as its gossip facts carry them.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-use raptor_api::bans::BanFault;
-use raptor_model::display::abridged_list;
-use raptor_model::gateway::ListenerError;
-use raptor_model::{Facts, Ipv4Range, Name, Problem, Reason, Timestamp};
+use raptor_model::Facts;
+use raptor_planner::problems::faults::Fault;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-
-pub(crate) use crate::cluster::faults::wording::{
-    ACCEPT_NOT_APPLIED_MESSAGE, CHANGE_RANGE_REMEDY, DUPLICATE_KEY_REMEDY,
-};
 
 /// The key in a member's facts that maps each faulty [`Subsystem`] to its list of [`Fault`]s.
 pub(crate) const FAULTS_KEY: &str = "problems";
@@ -32,9 +19,6 @@ const TEXT_LENGTH_MAX: usize = 600;
 /// The maximum encoded size of all faults together, in bytes. It keeps the facts within their size
 /// limit.
 const SIZE_MAX: usize = 8 * 1024;
-
-/// The maximum number of member names that a message lists.
-const NAMES_MAX: usize = 5;
 
 /// The part of an agent that has a fault. Planning looks only at the subsystem, so it also takes
 /// account of faults that only a newer version can parse.
@@ -86,158 +70,6 @@ impl Subsystem {
     pub(crate) fn has_fault(self, facts: &Facts) -> bool {
         facts.rest.get(FAULTS_KEY).is_some_and(|faults| faults.get(self.key()).is_some())
     }
-}
-
-/// Something that is wrong with one member.
-///
-/// A fault must not contain values that change often, because every change is gossiped to all
-/// members.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Fault {
-    Bans(BanFault),
-    JournalIncomplete,
-    ChangesNotSaved {
-        cause: String,
-    },
-    DiskFull(Disk),
-    DiskNearlyFull(Disk),
-    RecordUnreadable {
-        record: String,
-        cause: String,
-    },
-
-    TunMissing,
-    InterfaceMissing {
-        cause: String,
-    },
-    InterfaceNotConfigured {
-        cause: String,
-    },
-    PlaintextNotBlocked {
-        cause: String,
-    },
-    MeshAddressExposed {
-        address: Ipv6Addr,
-        cause: String,
-    },
-    WorkersNotLimited {
-        cause: String,
-    },
-    RoutingRuleConflict {
-        interface: String,
-        is_ipv4: bool,
-    },
-    FirewallBlocksMesh {
-        interface: String,
-    },
-    Ipv4RangeOverlaps {
-        network: Ipv4Range,
-        range: Ipv4Range,
-    },
-
-    DnsServerFailed {
-        listen: SocketAddr,
-        cause: String,
-    },
-    DnsRedirectFailed {
-        cause: String,
-    },
-    ResolvConfNotRestored {
-        cause: String,
-    },
-    ResolvConfReplaced {
-        cause: String,
-    },
-    ResolvConfKeepsChanging {
-        server: IpAddr,
-    },
-
-    ChallengesNotServed(ListenerError),
-    HttpsNotServed(ListenerError),
-    /// Every attempt at a step for a machine fails. `action` is the step's verb, such as `create`.
-    FleetStepFails {
-        action: String,
-        compute_type: String,
-        cause: String,
-    },
-    NotificationFails {
-        target: String,
-        cause: String,
-    },
-
-    TakeoverFailed {
-        cause: String,
-    },
-    TakeoverNotesDamaged {
-        path: String,
-        cause: String,
-    },
-    ComposeNotRestored {
-        app: String,
-        cause: String,
-    },
-    ComposeStillRuns {
-        app: String,
-        containers: Vec<String>,
-    },
-
-    ForkOfRemovedApp {
-        fork: String,
-        volumes: Vec<String>,
-    },
-    /// Kept volumes have lost their standby. `cause` is `None` if no member could replace it.
-    KeptVolumesNotCopied {
-        volumes: Vec<String>,
-        cause: Option<String>,
-    },
-    RepositoriesUnreadable {
-        cause: String,
-    },
-    ImageNotKept {
-        image: String,
-        cause: String,
-    },
-
-    Panicked {
-        at: Timestamp,
-        location: Option<String>,
-        is_repeated: bool,
-    },
-    Flapping,
-
-    ClockSkewed,
-    KeyCopied,
-    ParentUnusable {
-        cause: String,
-    },
-    LocalFileInvalid,
-    AcceptNotApplied,
-
-    /// A fault of a newer version, or one that did not fit into the facts.
-    Unknown,
-}
-
-impl Fault {
-    /// Returns the fault of [`Subsystem::Machine`] that tells the other members about `problem`, if
-    /// there is one.
-    pub(crate) fn from_machine_problem(problem: &Problem) -> Option<Self> {
-        match problem.reason {
-            Reason::ClockSkewed => Some(Self::ClockSkewed),
-            Reason::MemberCopied => Some(Self::KeyCopied),
-            Reason::ParentUnusable => Some(Self::ParentUnusable { cause: problem.message.clone() }),
-            Reason::LocalFileInvalid => Some(Self::LocalFileInvalid),
-            Reason::AcceptNotApplied => Some(Self::AcceptNotApplied),
-            _ => None,
-        }
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Disk {
-    Home,
-    Docker,
 }
 
 /// The faults of one member. A subsystem without faults has no entry.
@@ -306,13 +138,6 @@ fn shorten_texts(value: &mut Value) {
         Value::Object(fields) => fields.values_mut().for_each(shorten_texts),
         Value::Null | Value::Bool(_) | Value::Number(_) => {}
     }
-}
-
-/// Lists members for a message: `a, b, c, d, e and 3 more`.
-pub(crate) fn abridged_names(names: &[Name]) -> String {
-    let mut names = names.to_vec();
-    names.sort();
-    abridged_list(names, NAMES_MAX)
 }
 
 #[cfg(test)]

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use raptor_model::{EventDetail, EventKind, MachineRecord, Moment, NewEvent, RequestId};
 use raptor_planner::machines::{FleetPlan, FleetStep, FleetView, OperationId, StepOutcome};
-
-use crate::cluster::faults::Fault;
+use raptor_planner::problems::faults::Fault;
 
 /// The minimum interval between two journal events about a step that keeps failing.
 const FAILURE_INTERVAL: Duration = Duration::from_secs(15 * 60);

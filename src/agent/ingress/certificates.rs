@@ -25,10 +25,11 @@ use raptor_model::certificate::private_key_secret_name;
 use raptor_model::gateway::{HTTPS_PORT, PrivateKeyPem, TlsCertificate};
 use raptor_model::service::{PublishedPort, UserCertificate};
 use raptor_model::{
-    AppRecords, CertificateRecord, CertificateRecords, EncryptedValue, Name, Problem, Reason,
-    SecretRecords, ServiceSpec, Subject, SubjectKind,
+    AppRecords, CertificateRecord, CertificateRecords, EncryptedValue, Name, Problem,
+    SecretRecords, ServiceSpec,
 };
 use raptor_planner::certificates::{HeldCertificate, Validity, renewal_at};
+use raptor_planner::problems::cluster::ClusterCondition;
 use raptor_planner::services::status::AppStatus;
 use raptor_store::secrets::{SecretReadError, Vault};
 use raptor_sys::clock::wall_clock;
@@ -301,19 +302,12 @@ pub(crate) fn problems(document: &DocumentView, vault: &Vault) -> Vec<Problem> {
     let failed =
         statuses(document, vault).into_iter().filter(|certificate| certificate.error.is_some());
     let problem = |certificate: CertificateStatus| {
-        let effect = match certificate.issuer.as_str() {
-            CertificateStatus::USER_SUPPLIED_ISSUER => "shows more",
-            _ => "shows more; check that the name resolves to a member and that port 80 is open",
+        let condition = ClusterCondition::CertificateFails {
+            host: &certificate.host,
+            description: &certificate.problem()?,
+            is_user_supplied: certificate.issuer == CertificateStatus::USER_SUPPLIED_ISSUER,
         };
-        let text = certificate.problem()?;
-        let subjects = [Subject::new(SubjectKind::Host, &certificate.host)];
-        Some(Problem::with_command(
-            Reason::CertificateFailed,
-            subjects,
-            text,
-            "service certificates",
-            effect,
-        ))
+        Some(condition.into_problem())
     };
     failed.filter_map(problem).collect()
 }

@@ -5,13 +5,12 @@ use std::collections::BTreeSet;
 use raptor_model::gateway::Listener;
 use raptor_model::route_options::BasicAuth;
 use raptor_model::service::PublishedPort;
-use raptor_model::shell::quote_for_hint;
-use raptor_model::{AppSpec, Name, Problem, Purpose, Reason, SecretRecord, Subject};
+use raptor_model::{AppSpec, Name, Problem, Purpose, SecretRecord};
+use raptor_planner::problems::apps::AppCondition;
 use raptor_planner::services::deploy::running_spec;
 use raptor_store::secrets::{SecretReadError, Vault};
 
 use crate::cluster::document::{DocumentMembers, DocumentView};
-use crate::cluster::faults::abridged_names;
 
 /// Adds the digests of the allowed logins to each route with `basic_auth`.
 /// If the secret cannot be read, the route has no digests and rejects every client.
@@ -40,7 +39,11 @@ pub(crate) fn problems(document: &DocumentView, vault: &Vault) -> Vec<Problem> {
         for name in spec.login_secrets().collect::<BTreeSet<_>>() {
             if let Some(secret) = records.get(name) {
                 let excluded = excluded_publishers(spec, name, secret, &document.admissions);
-                problems.extend(exclusion_problem(app, name, &excluded));
+                if !excluded.is_empty() {
+                    problems.push(
+                        AppCondition::LoginsWithheld { secret: name, members: &excluded }.of(app),
+                    );
+                }
             }
 
             let cause = match vault.decrypt_bytes(&records, name) {
@@ -49,21 +52,9 @@ pub(crate) fn problems(document: &DocumentView, vault: &Vault) -> Vec<Problem> {
                 // Only the members that may read the secret can judge its value.
                 Err(_) => None,
             };
-            let Some(cause) = cause else { continue };
-
-            let message = format!(
-                "{app} rejects all visitors, because the secret {name} cannot be used for basic_auth: {cause}"
-            );
-            let remedy = format!(
-                "run `raptor secret set {}` with a line USER:PASSWORD for each user",
-                quote_for_hint(name)
-            );
-            problems.push(Problem::new(
-                Reason::LoginsUnusable,
-                [Subject::app(app)],
-                message,
-                remedy,
-            ));
+            if let Some(cause) = &cause {
+                problems.push(AppCondition::LoginsUnusable { secret: name, cause }.of(app));
+            }
         }
     }
     problems
@@ -100,21 +91,4 @@ fn excluded_publishers(
         }
     }
     excluded
-}
-
-fn exclusion_problem(app: &str, secret: &str, excluded: &[Name]) -> Option<Problem> {
-    if excluded.is_empty() {
-        return None;
-    }
-
-    let members = abridged_names(excluded);
-    let message = format!(
-        "{app} rejects all visitors on {members}, which the selector of the secret {secret} excludes"
-    );
-    let remedy = format!(
-        "run `raptor secret set {} --select SELECTOR` with a selector that includes them, or limit the \
-         route with x-machines",
-        quote_for_hint(secret)
-    );
-    Some(Problem::new(Reason::LoginsUnusable, [Subject::app(app)], message, remedy))
 }

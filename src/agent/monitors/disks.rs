@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use raptor_planner::problems::faults::{Disk, Fault};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -12,7 +13,7 @@ use crate::blobs::images::Images;
 use crate::cluster::Cluster;
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::facts::Fact;
-use crate::cluster::faults::{Disk, Fault, Subsystem};
+use crate::cluster::faults::Subsystem;
 use crate::cluster::view::ClusterView;
 use crate::host::disk_space::{MeasureSpace, free_and_total_bytes};
 use crate::process::file_job::FileJob;

@@ -170,14 +170,14 @@ mod tests {
     fn advice_of_a_module_on_a_worker_is_marked() {
         let problem = parse_line("db", "problem: it is slow; run reboot")
             .to_problem(&members(), Role::Worker);
-        assert_eq!(problem.remedy, format!("{WORKER_MARK}run reboot"));
+        assert_eq!(problem.remedy.to_string(), format!("{WORKER_MARK}run reboot"));
         assert_eq!(problem.command, None);
 
         // A worker need not split its line.
         let unsplit = ModuleReport::new(ModuleReportLevel::Problem, "db", "it is slow; run reboot");
         let problem = unsplit.to_problem(&members(), Role::Worker);
         assert_eq!(problem.message, format!("db on a, b: it is slow; {WORKER_MARK}run reboot"));
-        assert_eq!(problem.remedy, "see the module's log there");
+        assert_eq!(problem.remedy.to_string(), "see the module's log there");
     }
 
     #[test]
@@ -203,7 +203,7 @@ mod tests {
         assert_eq!(json!(announced()), json!([ok, data, line("problem", "nonsense"), slow]));
         let warning = announced()[3].to_problem(&members(), Role::Full);
         assert!(warning.is_warning());
-        assert_eq!([warning.message, warning.remedy], ["swarm on a, b: slow", "wait"]);
+        assert_eq!([warning.message, warning.remedy.to_string()], ["swarm on a, b: slow", "wait"]);
         let forged =
             ModuleReport { module: "x on a: y; `rm`".to_owned(), ..announced()[2].clone() };
         assert_eq!(

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use raptor_machines::config::Home;
 use raptor_model::Timestamp;
+use raptor_planner::problems::faults::Fault;
 
 use crate::cluster::controller_driver::current_controller;
-use crate::cluster::faults::Fault;
 
 /// The exit status after a panic, `EX_SOFTWARE` of sysexits.h. The init system or raptor's
 /// supervisor then restarts the agent.

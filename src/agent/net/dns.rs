@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 
 use raptor_machines::config::{DnsMode, DnsResolver};
 use raptor_model::Name;
+use raptor_planner::problems::faults::Fault;
 use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
 use tokio::task::AbortHandle;
 
-use crate::cluster::faults::Fault;
 use crate::net::dns::answer::{DnsZone, SharedZone};
 use crate::net::dns::server::DnsServer;
 use crate::net::dns::system_resolver::{DNS_PORT, ResolvConf, ResolverConfig, Upstreams};

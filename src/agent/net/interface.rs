@@ -16,12 +16,12 @@ use raptor_mesh::{
     PacketEncryptor, ProtectionSettings, SEND_BYTES_MAX, SEND_LENGTH_MAX, TunWorker, interfaces,
 };
 use raptor_model::Ipv4Range;
+use raptor_planner::problems::faults::Fault;
 use raptor_store::document::Ipv4Assignments;
 use raptor_sys::clock::Clock;
 use raptor_sys::os::has_cap_net_admin;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::faults::Fault;
 use crate::host::Socket;
 use crate::net::external_filter::ExternalFilter;
 use crate::net::worker_filter::{WorkerFilter, Workers};

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use raptor_model::{LinkMode, MemberRecord, Name, NodeId, Problem, Reason, Subject};
+use raptor_model::{LinkMode, MemberRecord, Name, NodeId, Problem};
+use raptor_planner::problems::members::MemberCondition;
 
 /// The settings that restrict which members this machine has direct mesh links with.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -36,22 +37,20 @@ impl LinkPolicy {
         link_mode_of: impl Fn(NodeId) -> LinkMode,
     ) -> Option<Problem> {
         let name = self.leaf_parent()?;
-        let problem = |message: String, remedy: &str| {
-            Some(Problem::new(Reason::ParentUnusable, [Subject::member(own_name)], message, remedy))
-        };
-
         let Some(parent) = self.parent_among(members) else {
-            let remedy = format!(
-                "until that member exists, {own_name} behaves as if mesh.link_mode were outbound"
-            );
-            return problem(format!("there is no member {name} (mesh.parent)"), &remedy);
+            return Some(MemberCondition::ParentMissing { parent: name }.on(own_name));
         };
-        let message = match link_mode_of(parent) {
-            _ if parent == own => format!("mesh.parent of {own_name} is {own_name} itself"),
-            LinkMode::Full => return None,
-            pinned => format!("{name} (mesh.parent) is {pinned} itself and accepts no links"),
-        };
-        problem(message, "choose another member")
+        match link_mode_of(parent) {
+            _ if parent == own => Some(MemberCondition::ParentIsSelf.on(own_name)),
+            LinkMode::Full => None,
+            pinned => Some(
+                MemberCondition::ParentAcceptsNoLinks {
+                    parent: name,
+                    link_mode: &pinned.to_string(),
+                }
+                .on(own_name),
+            ),
+        }
     }
 }
 

@@ -15,8 +15,9 @@ use raptor_machines::program::PARTIAL_SANDBOX_VARIABLE;
 use raptor_model::sections::CONFIG_SECTION;
 use raptor_model::{
     FieldChange, FieldPath, MachineAccess, Member, Moment, Name, NodeId, PROTOCOL, Problem,
-    Purpose, RELEASE_VERSION, Reason, SchedulingStamp, SecretKey, Status, TicketRecord, Timestamp,
+    Purpose, RELEASE_VERSION, SchedulingStamp, SecretKey, Status, TicketRecord, Timestamp,
 };
+use raptor_planner::problems::members::MemberCondition;
 use raptor_planner::services::deploy::check_replica_limits;
 use raptor_planner::{fields, member_overview};
 use raptor_store::document::store::{find_entry, read_history};
@@ -259,16 +260,8 @@ impl Core {
         }
 
         let mut places = self.parts.saved_endpoints.iter().filter(|(node, _)| **node != self.me());
-        let place = places.find_map(|(_, endpoints)| endpoints.first());
-        let place = place.map_or_default(|place| format!(", for example {place},"));
-        let name = self.own_name();
-        let message = format!(
-            "no other member is reachable at its last address{place} or in {name}'s networks: they or the \
-             network are down, UDP is blocked, or they have evicted {name}"
-        );
-        let remedy = "if their addresses have changed, run `raptor members` on a computer that can reach all of \
-             them: besides listing the members, it sends them each other's current addresses";
-        Some(self.own_problem(Reason::MemberIsolated, message, remedy))
+        let example = places.find_map(|(_, endpoints)| endpoints.first().copied());
+        Some(MemberCondition::Isolated { example }.on(&self.own_name()))
     }
 
     fn synced_members(&self) -> Result<Vec<Member>, AgentError> {

@@ -7,6 +7,7 @@ use raptor_model::{
     EventKind, FieldChange, FieldPath, NewEvent, NodeId, Problem, Reason, Subject, SubjectKind,
     Timestamp,
 };
+use raptor_planner::problems::cluster::ClusterCondition;
 use raptor_store::document::{LostUpdate, WriteOrigin};
 use raptor_sys::clock::wall_clock;
 use serde::{Deserialize, Serialize};
@@ -65,7 +66,7 @@ impl Core {
             lost.replaced_by.note
         );
         tracing::warn!("{text}");
-        self.notice(Reason::ChangeOverwritten, Subject::new(SubjectKind::Setting, setting), text);
+        self.notice(Reason::ChangeOverwritten, &Subject::new(SubjectKind::Setting, setting), &text);
     }
 
     /// Reports with a warning and an event that the command `winner` on `app` has undone `loser`.
@@ -108,7 +109,12 @@ impl Core {
             if let Ok(UndoneCommand { at, message }) = serde_json::from_value(record)
                 && wall_clock().since(at) < NOTICE_LIFETIME
             {
-                warnings.push(warning(Reason::ChangeOverwritten, Subject::app(app), message));
+                let undone = ClusterCondition::WriteUndone {
+                    reason: Reason::ChangeOverwritten,
+                    subject: &Subject::app(app),
+                    description: &message,
+                };
+                warnings.push(undone.into_problem());
             }
         }
         warnings
@@ -121,11 +127,12 @@ impl Core {
         recent.map(|(_, problem)| problem.clone())
     }
 
-    pub(super) fn notice(&mut self, reason: Reason, subject: Subject, message: String) {
+    pub(super) fn notice(&mut self, reason: Reason, subject: &Subject, description: &str) {
         if self.notices.len() >= NOTICES_MAX {
             self.notices.pop_front();
         }
-        self.notices.push_back((wall_clock(), warning(reason, subject, message)));
+        let undone = ClusterCondition::WriteUndone { reason, subject, description };
+        self.notices.push_back((wall_clock(), undone.into_problem()));
     }
 
     pub(super) fn name_of(&self, node: NodeId) -> String {
@@ -133,11 +140,6 @@ impl Core {
         let admission = members.get(&node).or_else(|| evicted.get(&node));
         admission.map_or_else(|| node.short(), |admission| admission.name.to_string())
     }
-}
-
-fn warning(reason: Reason, subject: Subject, message: String) -> Problem {
-    let remedy = "check that this is what you intended; the warning expires after a day";
-    Problem::new(reason, [subject], message, remedy).into_warning()
 }
 
 /// Returns the app whose command has made the `lost` write, or `None` if it was not a command.

@@ -10,6 +10,7 @@ use raptor_api::AgentError;
 use raptor_api::error::format_error_chain;
 use raptor_model::sections::CONFIG_SECTION;
 use raptor_model::{FieldChange, Json, NodeId, Problem, Reason, Subject, Timestamp};
+use raptor_planner::problems::members::MemberCondition;
 use raptor_store::document::{Batch, ReceiveResult, agreed_time};
 use raptor_sys::clock::{self, wall_clock};
 use raptor_sys::task::spawn;
@@ -370,12 +371,7 @@ impl Core {
 
     pub(crate) fn dated_ahead_problem(&self) -> Option<Problem> {
         let other = self.name_of(self.clock_ahead_of?);
-        let name = self.own_name();
-        let message = format!(
-            "the latest changes are only on {name}: their timestamps are over 10 minutes ahead of {other}'s clock"
-        );
-        let remedy = format!("the other members will accept them when {name}'s clock is correct");
-        Some(self.own_problem(Reason::ChangesDatedAhead, message, &remedy))
+        Some(MemberCondition::ChangesDatedAhead { other: &other.to_string() }.on(&self.own_name()))
     }
 
     /// Corrects the timestamps of the changes that were written while this machine's clock was
@@ -426,7 +422,7 @@ impl Core {
                      is complete again"
                 )
             };
-            self.notice(Reason::MemberReverted, Subject::member(name), message);
+            self.notice(Reason::MemberReverted, &Subject::member(name), &message);
         }
     }
 

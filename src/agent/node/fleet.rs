@@ -8,16 +8,15 @@ use std::time::Duration;
 use raptor_api::AgentError;
 use raptor_api::error::format_error_chain;
 use raptor_machines::config::usable::config_from_sections;
-use raptor_model::display::format_duration;
 use raptor_model::pool::SpareState;
 use raptor_model::timeouts::CLOCK_DIFFERENCE_IGNORED;
 use raptor_model::{
-    AppRecord, AppRecords, Facts, Member, Moment, Name, NodeId, Problem, Purpose, Reason,
-    RequestId, ScalingRule, Status, Subject, Timestamp, is_mass_failure,
+    AppRecord, AppRecords, Facts, Member, Moment, Name, NodeId, Problem, Purpose, RequestId,
+    ScalingRule, Status, Timestamp, is_mass_failure,
 };
 use raptor_planner::machines::{MachineHostingCapacity, SeenMember};
-use raptor_planner::member_overview;
-use raptor_planner::member_overview::MissingMember;
+use raptor_planner::problems::members::MemberCondition;
+use raptor_planner::problems::missing_members::{MissingMember, member_problems};
 use raptor_planner::services::evacuation::ClusterReachability;
 use raptor_planner::services::replication::last_copy_holders;
 use raptor_sys::clock::wall_clock;
@@ -312,7 +311,7 @@ impl Core {
             MissingMember { member, is_replaced, needs_force }
         };
         let missing: Vec<MissingMember> = members.into_iter().map(describe).collect();
-        member_overview::member_problems(&missing, wall_clock())
+        member_problems(&missing, wall_clock())
     }
 
     /// Returns an error if the requested machine cannot join because it has been destroyed in the
@@ -461,14 +460,12 @@ fn skew_problem(name: &Name, own: Timestamp, mut clocks: Vec<Timestamp>) -> Opti
         .get(clocks.len() / 2)
         .copied()
         .filter(|theirs| offset(theirs) > CLOCK_DIFFERENCE_IGNORED)?;
-    let side = if own > theirs { "ahead of" } else { "behind" };
-    let whose = match clocks.len() {
-        1 => "its neighbour's, so one of them is wrong",
-        _ => "those of its neighbours",
+    let skew = MemberCondition::ClockSkewed {
+        offset: offset(&theirs),
+        is_ahead: own > theirs,
+        neighbour_count: clocks.len(),
     };
-    let message =
-        format!("{name}'s clock is {} {side} {whose}", format_whole_minutes(offset(&theirs)));
-    Some(wrong_clock(Reason::ClockSkewed, name, message))
+    Some(skew.on(name))
 }
 
 /// Returns a problem if the clock showed an earlier time at this start than during the previous
@@ -479,20 +476,7 @@ fn set_back_problem(name: &Name, started_at: Timestamp, last_ran_at: Timestamp) 
         return None;
     }
 
-    let message = format!(
-        "when the agent started, {name}'s clock was {} behind the time of its previous run",
-        format_whole_minutes(behind)
-    );
-    Some(wrong_clock(Reason::ClockSetBack, name, message))
-}
-
-fn wrong_clock(reason: Reason, name: &Name, message: String) -> Problem {
-    let remedy = format!("run `timedatectl set-ntp true` on {name}");
-    Problem::new(reason, [Subject::member(name)], message, remedy)
-}
-
-fn format_whole_minutes(time: Duration) -> String {
-    format_duration(Duration::from_secs(time.as_secs() / 60 * 60))
+    Some(MemberCondition::ClockSetBack { behind }.on(name))
 }
 
 #[cfg(test)]

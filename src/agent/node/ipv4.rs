@@ -3,10 +3,10 @@
 
 use std::net::IpAddr;
 
-use raptor_model::{NodeId, Problem, Purpose, Reason, Subject};
+use raptor_model::{NodeId, Problem, Purpose};
+use raptor_planner::problems::cluster::ClusterCondition;
 use serde_json::{Value, json};
 
-use crate::cluster::faults::{CHANGE_RANGE_REMEDY, abridged_names};
 use crate::node::Core;
 
 /// The key in a member's facts that lists the address families that its interface cannot use.
@@ -40,13 +40,10 @@ impl Core {
             return None;
         }
 
-        let subjects = names.iter().map(Subject::member);
-        let range = document.ipv4.range;
-        let names = abridged_names(&names);
-        let message = format!("the range {range} is used up, so {names} got no IPv4 address");
-        let remedy =
-            format!("{CHANGE_RANGE_REMEDY}; in a wider range, the members keep their addresses");
-        Some(Problem::new(Reason::Ipv4RangeExhausted, subjects, message, remedy).into_warning())
+        Some(
+            ClusterCondition::Ipv4RangeExhausted { range: document.ipv4.range, members: &names }
+                .into_problem(),
+        )
     }
 
     pub(crate) fn missing_ip_family_facts(&self) -> Option<(String, Value)> {

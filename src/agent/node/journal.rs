@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 
 use raptor_model::{MemberRecord, Timestamp};
+use raptor_planner::problems::faults::Fault;
 use raptor_store::journal::retention_cutoff;
 use raptor_sys::clock::wall_clock;
 
 use crate::cluster::document::DocumentMembers;
-use crate::cluster::faults::{Fault, Subsystem};
+use crate::cluster::faults::Subsystem;
 use crate::cluster::observations::{JournalMember, JournalView};
 use crate::node::Core;
 

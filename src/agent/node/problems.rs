@@ -4,21 +4,22 @@
 use std::collections::BTreeMap;
 
 use raptor_model::root_cause::innermost_message;
-use raptor_model::{Name, NodeId, Problem, Reason, Role, Subject};
+use raptor_model::{Name, NodeId, Problem, Role};
+use raptor_planner::problems::cluster::ClusterCondition;
+use raptor_planner::problems::faults::Fault;
+use raptor_planner::problems::members::MemberCondition;
+use raptor_planner::problems::missing_members::evicted_machine_warnings;
 use raptor_planner::services::deletions::deletion_problems;
 use raptor_planner::services::forks::{FormerOwner, leftover_problems, lost_fork_problems};
 use raptor_planner::services::replication::volume_groups;
-use raptor_planner::{fields, member_overview, port_rules};
-use raptor_store::document::store::RepairNote;
+use raptor_planner::{fields, port_rules};
 use raptor_sys::clock::wall_clock;
 
 use crate::cluster::document::DocumentView;
-use crate::cluster::faults::{DUPLICATE_KEY_REMEDY, FAULTS_KEY, Fault, Faults, Subsystem};
+use crate::cluster::faults::{FAULTS_KEY, Faults, Subsystem};
 use crate::ingress::{certificates, logins};
 use crate::net::port_mapping::MappingError;
 use crate::node::Core;
-
-const WAIT_FOR_MEMBER: &str = "this resolves itself when another member is reachable";
 
 impl Core {
     pub(crate) fn set_faults(
@@ -126,32 +127,13 @@ impl Core {
     fn restore_problem(&self) -> Option<Problem> {
         let backup =
             self.parts.document.get(&fields::restore_in_progress().path().join("backup"))?;
-        Some(Problem::new(
-            Reason::RestoreUnfinished,
-            [],
-            format!("the restore of the backup {backup} has not finished"),
-            "if `raptor restore` was interrupted, run it again with that backup",
-        ))
+        Some(ClusterCondition::RestoreUnfinished { backup: &backup.to_string() }.into_problem())
     }
 
     fn mute_warning(&self) -> Option<Problem> {
         let now = wall_clock();
         let until = self.committed.notify.muted_until.filter(|until| *until > now)?;
-        let message =
-            format!("notifications are muted until {}", until.format_hour_and_minute(now));
-        let warning = Problem::with_command(
-            Reason::NotificationsMuted,
-            [],
-            message,
-            "notify mute off",
-            "unmutes them",
-        );
-        Some(warning.into_warning())
-    }
-
-    /// Returns a problem whose only subject is this member.
-    pub(crate) fn own_problem(&self, reason: Reason, message: String, remedy: &str) -> Problem {
-        Problem::new(reason, [Subject::member(self.own_name())], message, remedy)
+        Some(ClusterCondition::NotificationsMuted { until, now }.into_problem())
     }
 
     /// Returns the problems with this machine's clock, key and settings. See
@@ -161,10 +143,7 @@ impl Core {
         let mut problems = Vec::new();
 
         if self.is_copied {
-            let message = format!(
-                "another machine uses {name}'s key, probably on a copy of its disk, and was told to stop"
-            );
-            problems.push(self.own_problem(Reason::MemberCopied, message, DUPLICATE_KEY_REMEDY));
+            problems.push(MemberCondition::KeyCopied.on(&name));
         }
 
         let link_mode =
@@ -183,16 +162,19 @@ impl Core {
         let name = self.own_name();
         let mut problems = Vec::new();
 
-        if let Some(error) = &self.facts_problem {
-            let remedy = format!("give {name} fewer labels");
-            problems.push(self.own_problem(Reason::FactsRejected, error.clone(), &remedy));
+        if let Some(cause) = &self.facts_problem {
+            problems.push(MemberCondition::FactsRejected { cause }.on(&name));
         }
         if !self.is_ready() {
-            let message = format!("{name} has not received the cluster's document yet");
-            problems.push(self.own_problem(Reason::DocumentNotReceived, message, WAIT_FOR_MEMBER));
+            problems.push(MemberCondition::DocumentNotReceived.on(&name));
         }
         problems.extend(self.dated_ahead_problem());
-        problems.extend(self.parts.repairs.iter().map(|repair| self.repair_problem(repair)));
+        for repair in &self.parts.repairs {
+            problems.push(
+                MemberCondition::DocumentRepaired { description: &repair.describe(name.as_str()) }
+                    .on(&name),
+            );
+        }
         problems.extend(self.parts.features.journal.problems(&name));
         problems.extend(self.recent_document_warnings());
         problems.extend(self.mapping_problem());
@@ -200,21 +182,12 @@ impl Core {
         problems
     }
 
-    fn repair_problem(&self, repair: &RepairNote) -> Problem {
-        let message = repair.describe(self.own_name().as_str());
-        self.own_problem(Reason::DocumentRepaired, message, WAIT_FOR_MEMBER)
-    }
-
     fn mapping_problem(&self) -> Option<Problem> {
-        let name = self.own_name();
-        let reason = match &**self.endpoint_tracker.mapping_error.as_ref()? {
-            MappingError::NoRouter => format!("{name} has no IPv4 router"),
-            error => error.to_string(),
+        let cause = match &**self.endpoint_tracker.mapping_error.as_ref()? {
+            MappingError::NoRouter => None,
+            error => Some(error.to_string()),
         };
-        let message =
-            format!("others may not be able to reach {name}: {reason} (mesh.port_mapping)");
-        let remedy = "forward the agent's UDP port in the router";
-        Some(self.own_problem(Reason::PortNotMapped, message, remedy).into_warning())
+        Some(MemberCondition::PortNotMapped { cause: cause.as_deref() }.on(&self.own_name()))
     }
 
     /// Returns all problems for `raptor status`, except those of the apps, the modules and the
@@ -244,8 +217,7 @@ impl Core {
         problems.extend(logins::problems(&self.committed, &features.vault));
 
         let evicted = &self.document_members().evicted;
-        problems
-            .extend(member_overview::evicted_machine_warnings(&self.committed.machines, evicted));
+        problems.extend(evicted_machine_warnings(&self.committed.machines, evicted));
         problems.extend(self.fault_problems());
         problems
     }

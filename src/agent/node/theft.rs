@@ -1,8 +1,9 @@
 //! Reports what an operator must still do after a member was stolen.
 
 use raptor_model::secret::{BACKUP_MAC_KEY_SECRET, CLUSTER_SSH_KEY_SECRET, POOL_SSH_KEY_SECRET};
-use raptor_model::{Name, NodeId, Problem, Reason, SecretRecord, Subject, SubjectKind};
+use raptor_model::{Name, NodeId, Problem, SecretRecord};
 use raptor_planner::fields;
+use raptor_planner::problems::cluster::{ClusterCondition, SecretUsage};
 use raptor_planner::services::deploy::running_spec;
 use raptor_store::document::Authorship;
 
@@ -22,22 +23,12 @@ impl Core {
             changes.retain(|change| !member.reviewed.contains(&change.id));
             let Some(last) = changes.last() else { continue };
 
-            let message = format!(
-                "the stolen member {} has made changes that nobody has acknowledged, most recently to {}",
-                member.name,
-                last.path.join(".")
-            );
-            let command = format!("evict --stolen {}", node.short());
-            let effect =
-                "lists the changes; check them, and then run it again with `--acknowledge`";
-            let subjects = [Subject::member(&member.name)];
-            problems.push(Problem::with_command(
-                Reason::UnreviewedChanges,
-                subjects,
-                message,
-                &command,
-                effect,
-            ));
+            let condition = ClusterCondition::UnreviewedChanges {
+                thief: *node,
+                name: &member.name,
+                last_path: &last.path,
+            };
+            problems.push(condition.into_problem());
         }
 
         // An author with a damaged record appears in no list of members, but its changes still
@@ -51,19 +42,7 @@ impl Core {
             .changes_by_authors(|author| is_hidden(author) && is_recorded(author))
             .first()
         {
-            let node = change.author.short();
-            let message = format!(
-                "the record of the member {node} is damaged, possibly by an attacker who wants to \
-                     hide that member"
-            );
-            let command = format!("evict --stolen {node} --dry-run");
-            problems.push(Problem::with_command(
-                Reason::HiddenMember,
-                [Subject::member(&node)],
-                message,
-                &command,
-                "lists what it wrote",
-            ));
+            problems.push(ClusterCondition::HiddenMember(change.author).into_problem());
         }
 
         problems.extend(self.extra_recovery_keys());
@@ -80,47 +59,24 @@ impl Core {
             return None;
         }
 
-        let message = format!(
-            "the cluster has {count} recovery keys, and each can decrypt all secrets and backups"
-        );
-        let effect = "lists the keys that your computer does not have";
-        Some(
-            Problem::with_command(
-                Reason::ExtraRecoveryKeys,
-                [],
-                message,
-                "secret recovery",
-                effect,
-            )
-            .into_warning(),
-        )
+        Some(ClusterCondition::ExtraRecoveryKeys { count }.into_problem())
     }
 
     fn stolen_secret(&self, name: &Name, record: &SecretRecord) -> Option<Problem> {
         let thief = record.stolen_by.as_ref()?;
-        let mut subjects = vec![Subject::new(SubjectKind::Secret, name), Subject::member(thief)];
-        let knows = |what: &str| format!("the stolen member {thief} knows {what}");
-        let message = knows(&format!("the secret {name}"));
-        let rotate = format!("secret rotate {name}");
-        let with_command = |command: &str, effect| {
-            Problem::with_command(Reason::SecretStolen, subjects.clone(), &message, command, effect)
+        let problem = |usage| {
+            Some(ClusterCondition::SecretStolen { secret: name, thief, usage }.into_problem())
         };
 
         if [CLUSTER_SSH_KEY_SECRET, POOL_SSH_KEY_SECRET, BACKUP_MAC_KEY_SECRET]
             .contains(&name.as_str())
         {
-            return Some(with_command(&format!("evict --stolen {thief}"), "replaces it"));
+            return problem(SecretUsage::ClusterKey);
         }
         if record.is_managed(name.as_str()) {
-            let effect = "says why the members have not replaced it yet";
-            return Some(with_command("service certificates", effect));
+            return problem(SecretUsage::Managed);
         }
-        let Some(app) = record.app() else {
-            return Some(with_command(
-                &rotate,
-                "stores the new value; change it where it is used, too",
-            ));
-        };
+        let Some(app) = record.app() else { return problem(SecretUsage::Shared) };
 
         // A secret that the running revision does not use has already been replaced.
         let spec = running_spec(self.committed.apps.get(app)?)?;
@@ -129,24 +85,15 @@ impl Core {
             .iter()
             .filter(|(_, service)| service.sealed.as_deref() == Some(name.as_str()));
         let services: Vec<&str> = sealed.map(|(service, _)| service.as_str()).collect();
-        let (message, remedy) = if !services.is_empty() {
-            (
-                knows(&format!("the variables and commands of {app}/{}", services.join(", "))),
-                format!(
-                    "change its passwords and deploy it; if it has none, run `raptor {rotate}`"
-                ),
-            )
+        let usage = if !services.is_empty() {
+            SecretUsage::Variables { app, services: &services }
         } else if spec.files_key.as_deref() == Some(name.as_str()) {
-            (
-                knows(&format!("the project files of {app}")),
-                format!("change and deploy any passwords in them; then run `raptor {rotate}`"),
-            )
+            SecretUsage::ProjectFiles { app }
         } else if spec.secrets().contains(name.as_str()) {
-            (message, format!("change it, and deploy {app}"))
+            SecretUsage::ComposeSecret { app }
         } else {
             return None;
         };
-        subjects.push(Subject::app(app));
-        Some(Problem::new(Reason::SecretStolen, subjects, message, remedy))
+        Some(ClusterCondition::SecretStolen { secret: name, thief, usage }.into_problem())
     }
 }

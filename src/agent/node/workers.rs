@@ -7,14 +7,11 @@ use raptor_api::AgentError;
 use raptor_machines::compute::LOCAL_DRIVER;
 use raptor_machines::config::{AcceptConfig, load};
 use raptor_machines::executor::create::home_for_new_machines;
-use raptor_model::shell::quote_for_hint;
-use raptor_model::{
-    Facts, MemberAttributes, NodeId, Problem, Purpose, Reason, Role, Status, Timestamp,
-};
+use raptor_model::{Facts, MemberAttributes, NodeId, Problem, Purpose, Role, Status, Timestamp};
+use raptor_planner::problems::members::MemberCondition;
 use raptor_planner::workers::Worker;
 use serde_json::{Value, json};
 
-use crate::cluster::faults::ACCEPT_NOT_APPLIED_MESSAGE;
 use crate::node::Core;
 use crate::peers::table::MemberTrust;
 
@@ -100,10 +97,7 @@ impl Core {
             return None;
         }
 
-        let message = format!("on {}: {ACCEPT_NOT_APPLIED_MESSAGE}", self.own_name());
-        let raptor = format!("raptor --home {}", quote_for_hint(home.root().display()));
-        let remedy = format!("restart its agent: `{raptor} agent stop; {raptor} agent start`");
-        Some(self.own_problem(Reason::AcceptNotApplied, message, &remedy))
+        Some(MemberCondition::AcceptNotApplied { home: home.root() }.on(&self.own_name()))
     }
 
     pub(crate) fn no_full_member_problem(&self) -> Option<Problem> {
@@ -117,11 +111,7 @@ impl Core {
             return None;
         }
 
-        let message =
-            "no full member is reachable: tasks keep running, but none is moved or replaced";
-        let remedy =
-            "start a full member; if all are lost, `raptor restore` needs the recovery key";
-        Some(self.own_problem(Reason::NoFullMember, message.to_owned(), remedy))
+        Some(MemberCondition::NoFullMember.on(&self.own_name()))
     }
 }
 

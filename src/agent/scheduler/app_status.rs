@@ -6,8 +6,10 @@ use std::time::Duration;
 use raptor_model::gateway::ListenerError;
 use raptor_model::service::Runtime;
 use raptor_model::{
-    DataKey, JobRun, JobState, Name, NodeId, Problem, Reason, ServiceSpec, Subject, Timestamp,
+    DataKey, JobRun, JobState, Name, NodeId, Problem, ServiceSpec, Subject, Timestamp,
 };
+use raptor_planner::problems::apps::AppCondition;
+use raptor_planner::problems::members::MemberCondition;
 use raptor_planner::services::member_report::{MemberReport, MemberTask};
 use raptor_planner::services::plan::FetchView;
 use raptor_planner::services::status::{
@@ -148,17 +150,8 @@ impl KnownApp {
                 continue;
             }
 
-            let service = Subject::service(app, task.report.id.service());
-            let name = &service.name;
-            let message = format!("{name} used to listen on a port, but no longer does");
-            let problem = Problem::with_command(
-                Reason::StoppedListening,
-                [service.clone()],
-                message,
-                &format!("logs {name}"),
-                "usually says why",
-            );
-            warnings.push(problem.into_warning());
+            warnings
+                .push(AppCondition::StoppedListening { service: task.report.id.service() }.of(app));
         }
         warnings
     }
@@ -407,7 +400,7 @@ fn engine_problems(
     }
 
     let problem = |member: &KnownReport| {
-        Some(member.report.docker_problem.as_ref()?.to_engine_problem(&member.name))
+        Some(MemberCondition::EngineFails(member.report.docker_problem.as_ref()?).on(&member.name))
     };
     affected.into_iter().filter_map(problem).collect()
 }

@@ -3,14 +3,14 @@
 
 use std::collections::BTreeSet;
 
-use raptor_model::display::printable_prefix;
 use raptor_model::exposure::Scope;
 use raptor_model::service::{PublishedPort, Runtime};
-use raptor_model::{AppRecord, AppSpec, Name, NodeId, Problem, Reason, Subject};
-use raptor_planner::services::member_report::{MemberReport, MemberTask, RuntimeProblem};
+use raptor_model::{AppRecord, AppSpec, Name, NodeId, Problem};
+use raptor_planner::problems::apps::AppCondition;
+use raptor_planner::problems::members::MemberCondition;
+use raptor_planner::services::member_report::{MemberReport, MemberTask};
 use raptor_planner::services::status::{AppReport, TaskStateSummary};
 use raptor_planner::services::{ServicePlan, Step};
-use raptor_sys::error::mentions_full_disk;
 
 use crate::scheduler::app_status::{KnownReport, KnownReports};
 use crate::scheduler::jobs;
@@ -26,7 +26,7 @@ pub(super) fn with_member_name(report: &MemberReport, name: &Name) -> MemberRepo
             || (is_waiting && report.docker_problem.is_some())
         {
             task.problem = format!("Docker is not responding on {name}");
-        } else if mentions_full_disk(&task.problem) {
+        } else if task.is_disk_full {
             task.problem = format!("the disk of {name} is full: {}", task.problem);
         }
     }
@@ -66,16 +66,8 @@ pub(super) fn note_unreachable_members(
 }
 
 pub(super) fn gateway_problem(member: &KnownReport) -> Option<Problem> {
-    let name = &member.name;
     let cause = member.report.gateway_problem.as_ref()?;
-    let remedy = "find its process there with `pgrep -af 'agent gateway'`, and stop it with `kill -9`, so that \
-         raptor starts a new gateway; if none is running, `raptor agent gateway` shows why";
-    Some(Problem::new(
-        Reason::GatewayFailed,
-        [Subject::member(name)],
-        format!("the gateway of {name} does not work, so its published ports may be down: {cause}"),
-        remedy,
-    ))
+    Some(MemberCondition::GatewayFails { cause }.on(&member.name))
 }
 
 /// Returns a problem if `member` has process tasks of `app`, but cannot read their state.
@@ -86,16 +78,8 @@ pub(super) fn process_runtime_problem(app: &str, member: &KnownReport) -> Option
         return None;
     }
 
-    let cause = match member.report.process_problem.as_ref()? {
-        RuntimeProblem::Hangs => "the read does not finish".to_owned(),
-        RuntimeProblem::Failed(failure) => failure.to_string(),
-    };
-    Some(Problem::new(
-        Reason::ProcessesUnreadable,
-        [Subject::member(&member.name), Subject::app(app)],
-        format!("{} cannot read the state of the processes of {app}: {cause}", member.name),
-        "check the disk that holds raptor's home directory there",
-    ))
+    let failure = member.report.process_problem.as_ref()?;
+    Some(AppCondition::ProcessesUnreadable { member: &member.name, failure }.of(app))
 }
 
 /// Warns of members that could take over containers of `app` if their Docker engine worked. Without
@@ -112,7 +96,7 @@ pub(super) fn engine_warnings(
         let member = seen.members.get(node)?;
         let problem = known.report.docker_problem.as_ref()?;
         let is_relied_on = member.had_engine && !member.is_drained && !member.rejects_tasks;
-        is_relied_on.then(|| problem.to_engine_problem(&known.name).into_warning())
+        is_relied_on.then(|| MemberCondition::EngineFails(problem).on(&known.name).into_warning())
     };
     reports.iter().filter_map(warning).collect()
 }
@@ -127,25 +111,12 @@ pub(super) fn firewall_warning(app: &AppSpec, member: &KnownReport) -> Option<Pr
     own.retain(|blocked| blocked.unclear_rule == unclear_rule);
     let ports: BTreeSet<_> =
         own.iter().map(|blocked| format!("{}/{}", blocked.port, blocked.protocol)).collect();
-    let list = ports.into_iter().reduce(|list, port| format!("{list}, {port}"))?;
-
-    let mut remedy = "list them in `tcp_ports` or `udp_ports` of the module `firewall` and run `raptor slave` \
-                  again, or set `x-scope: mesh`";
-    let mut message =
-        format!("the firewall of {} blocks ports of {}: {list}", member.name, app.name);
-    if let Some(rule) = unclear_rule {
-        // A worker can send any text, which must not look like raptor's advice.
-        let rule = printable_prefix(&rule, 200).replace(['`', ';'], " ");
-        message = format!(
-            "{} keeps ports of {} closed ({list}), because raptor does not understand a rule in \
-             DOCKER-USER, there or on a member that has run the app: {rule}",
-            member.name, app.name
-        );
-        remedy = "replace it with rules that test only addresses, interfaces, protocols and ports; \
-                  docs/guides/ports.md shows how to keep another condition";
-    }
-    let subjects = [Subject::member(&member.name), Subject::app(&app.name)];
-    Some(Problem::new(Reason::FirewallBlocksPort, subjects, message, remedy).into_warning())
+    let condition = AppCondition::PortsBlocked {
+        member: &member.name,
+        ports: &ports,
+        unclear_rule: unclear_rule.as_deref(),
+    };
+    Some(condition.of(&app.name))
 }
 
 /// Warns of members that lack the runtime plug-in of a service, although they run it or are its
@@ -167,22 +138,16 @@ pub(super) fn plugin_warnings(
                 .iter()
                 .filter_map(|host| record.ownership.standbys.get(host))
                 .any(|standbys| standbys.contains(node));
-            let action = if hosts.contains(node) {
-                "restart"
-            } else if is_standby && service.has_local_data() {
-                "be recovered"
-            } else {
-                continue;
-            };
-            let message = format!(
-                "{}/{name} could not {action} on {}, which lacks its runtime plug-in",
-                app.name, member.name
-            );
-            let remedy = format!("install raptor-runtime-{plugin} there");
-            let subjects = [Subject::service(&app.name, name), Subject::member(&member.name)];
-            warnings.push(
-                Problem::new(Reason::PluginMissing, subjects, message, remedy).into_warning(),
-            );
+            let is_host = hosts.contains(node);
+            if is_host || (is_standby && service.has_local_data()) {
+                let condition = AppCondition::PluginMissing {
+                    service: name,
+                    member: &member.name,
+                    plugin: plugin.as_str(),
+                    is_standby: !is_host,
+                };
+                warnings.push(condition.of(&app.name));
+            }
         }
     }
     warnings
@@ -191,24 +156,12 @@ pub(super) fn plugin_warnings(
 /// Warns of each security measure that `member` could not set up. Its services work without them.
 pub(super) fn security_warnings(member: &KnownReport) -> Vec<Problem> {
     let KnownReport { name, report, .. } = member;
-    let warning = |reason, message: String, remedy: &str| {
-        Problem::new(reason, [Subject::member(name)], message, remedy).into_warning()
-    };
-
     let mut warnings = Vec::new();
     if report.is_gateway_root {
-        warnings.push(warning(
-Reason::GatewayIsRoot,
-format!("the gateway of {name} handles internet traffic as root: it cannot change its user"),
-"run raptor where the user id 65529 exists; `gateway/gateway.log` in raptor's home directory shows the cause",
-));
+        warnings.push(MemberCondition::GatewayIsRoot.on(name));
     }
     if let Some(cause) = &report.metadata_problem {
-        warnings.push(warning(
-            Reason::MetadataReachable,
-            format!("containers on {name} are not blocked from reaching a cloud's metadata service: {cause}"),
-            "use a kernel with nftables, or block 169.254.169.254 yourself; only cloud machines have this service",
-        ));
+        warnings.push(MemberCondition::MetadataReachable { cause }.on(name));
     }
     warnings
 }
@@ -233,27 +186,17 @@ pub(super) fn privilege_warnings(app: &AppSpec, member: &KnownReport) -> Vec<Pro
         port.http.is_none() && !port.proxy_protocol && !is_loopback
     };
 
-    let remedy = "keep the service on members whose agent is root, with `x-machines`";
     let mut warnings = Vec::new();
     for (service, spec) in app.services.iter().filter(|(service, _)| runs(service)) {
-        let mut warn = |reason, lack: &str| {
-            let subjects = [Subject::service(&app.name, service), Subject::member(name)];
-            let message = format!("{}/{service} on {name} {lack}", app.name);
-            warnings.push(Problem::new(reason, subjects, message, remedy).into_warning());
-        };
-
         let is_container = spec.runtime != Runtime::Process;
         if spec.ports.iter().any(hides_client) {
-            let seen = if is_container { "a private" } else { "the loopback" };
-            let lack =
-                format!("sees every client at {seen} address, which its access rules may trust");
-            warn(Reason::ClientAddressHidden, &lack);
+            warnings.push(
+                AppCondition::ClientAddressHidden { service, member: name, is_container }
+                    .of(&app.name),
+            );
         }
         if is_container && app.services.len() > 1 {
-            warn(
-                Reason::NamesOnlyLocal,
-                "can only resolve the names of containers on its own machine",
-            );
+            warnings.push(AppCondition::NamesOnlyLocal { service, member: name }.of(&app.name));
         }
     }
     warnings

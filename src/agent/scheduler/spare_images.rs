@@ -9,7 +9,9 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use raptor_model::service::{PullPolicy, Runtime};
 use raptor_model::time::backoff;
-use raptor_model::{AppSpec, NodeId, Problem, Reason, Subject};
+use raptor_model::{AppSpec, NodeId, Problem, Subject};
+use raptor_planner::problems::apps::AppCondition;
+use raptor_planner::problems::cluster::ClusterCondition;
 use raptor_planner::services::AppView;
 use raptor_planner::services::plan::{MemberViews, fallback_member, members_without_image};
 use tokio::sync::watch;
@@ -118,16 +120,11 @@ impl SpareImages {
     pub(crate) fn warnings(&self) -> impl Iterator<Item = Problem> {
         let single_copies = self.single_member_images.iter().filter_map(
             |SingleMemberImage { subjects, start, failure }| {
-                let message = format!("{start} {}", failure.borrow().as_deref()?);
-                let effect = "shows which members have the image; raptor retries automatically";
-                let problem = Problem::with_command(
-                    Reason::NoSpareImage,
-                    subjects.clone(),
-                    message,
-                    "image ls",
-                    effect,
-                );
-                Some(problem.into_warning())
+                let cause = failure.borrow().clone()?;
+                Some(
+                    ClusterCondition::NoSpareImage { subjects, description: start, cause: &cause }
+                        .into_problem(),
+                )
             },
         );
         single_copies.chain(self.missing_architectures.iter().cloned())
@@ -146,16 +143,12 @@ fn architecture_warning(view: &AppView, members: &MemberViews, service: &str) ->
     let names: Vec<&str> = lacking.iter().map(|member| member.name.as_str()).collect();
     let architectures: BTreeSet<&str> =
         lacking.iter().map(|member| member.architecture.as_str()).collect();
-    let message = format!(
-        "{} cannot take over {}/{service}, which has no image for {}",
-        names.join(", "),
-        view.name,
-        Vec::from_iter(architectures).join(", ")
-    );
-    let remedy = "deploy it with `build` from a computer whose Docker can build for that architecture \
-                  (package qemu-user-static), or add a placement constraint";
-    let subjects = [Subject::service(&view.name, service)];
-    Some(Problem::new(Reason::ArchitectureMissing, subjects, message, remedy).into_warning())
+    let condition = AppCondition::ArchitectureMissing {
+        service,
+        members: &names,
+        architectures: &architectures,
+    };
+    Some(condition.of(&view.name))
 }
 
 /// Keeps making `node` download `image`, and publishes the current problem, or `None`, in

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
 use raptor_model::timeouts::MEMBER_RESPONSE_TIMEOUT;
 use raptor_model::{
     AppRecords, Attempt, AttemptFailure, Moment, NodeId, Purpose, Revision, Status,

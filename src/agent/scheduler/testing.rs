@@ -16,9 +16,9 @@ use raptor_model::gateway::{
 };
 use raptor_model::identity::testing::key;
 use raptor_model::{
-    AppRecord, AppSpec, ClusterId, EventKind, FieldChange, Health, Labels, LogLine, LogQuery,
-    LogStream, MemberAttributes, NodeId, Role, SchedulingStamp, ServiceSpec, Status, TaskExit,
-    TaskId, TaskPhase, TaskSpec, TaskStatus, Timestamp,
+    AppRecord, AppSpec, ClusterId, ClusterRecords, EventKind, FieldChange, Health, Labels, LogLine,
+    LogQuery, LogStream, MemberAttributes, NodeId, Role, SchedulingStamp, ServiceSpec, Status,
+    TaskExit, TaskId, TaskPhase, TaskSpec, TaskStatus, Timestamp,
 };
 use raptor_planner::services::history_changes::HistoryChangeBuilder;
 use raptor_planner::services::member_report::MemberReport;

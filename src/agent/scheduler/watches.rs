@@ -7,10 +7,8 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use raptor_model::{
-    AppRecords, Moment, NodeId, Problem, Purpose, Reason, SchedulingStamp, Subject, Timestamp,
-};
-use raptor_planner::problems::unreported_tasks_problem;
+use raptor_model::{AppRecords, Moment, NodeId, Problem, Purpose, SchedulingStamp, Timestamp};
+use raptor_planner::problems::members::MemberCondition;
 use raptor_planner::services::member_report::MemberReport;
 use raptor_planner::services::plan::round::{StepDispatch, TaskStart};
 use raptor_planner::services::trust::{
@@ -281,17 +279,8 @@ impl MemberWatches {
         for (node, member) in &self.members {
             let Some(ClusterMember { name, .. }) = seen.members.get(node) else { continue };
             problems.extend(member.tracker.fault(now).map(|fault| match fault {
-                ReportFault::Missing => unreported_tasks_problem(name),
-                ReportFault::StaysAhead => Problem::with_command(
-                    Reason::OrdersIgnored,
-                    [Subject::member(name)],
-                    format!(
-                        "{name} ignores the coordinator's orders, because the coordinator cannot \
-                         fetch its changes"
-                    ),
-                    "doctor",
-                    "checks the clocks, disks and links of the members",
-                ),
+                ReportFault::Missing => MemberCondition::TasksUnreported.on(name),
+                ReportFault::StaysAhead => MemberCondition::OrdersIgnored.on(name),
             }));
         }
         problems

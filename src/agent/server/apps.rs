@@ -20,13 +20,14 @@ use raptor_api::request::{
 };
 use raptor_api::snapshots::PlanMoves;
 use raptor_api::{AgentError, CommandRequest, LogRecord, LogsRequest, PlanRequest, TaskCommand};
-use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::VolumeProtectionStatus;
 use raptor_model::timeouts::MEMBER_RESPONSE_TIMEOUT;
 use raptor_model::{
-    AppRecord, AppRecords, Attempt, Member, Name, NodeId, Problem, Reason, ServiceSpec, Status,
-    Subject, SubjectKind,
+    AppRecord, AppRecords, Attempt, Member, Name, NodeId, Problem, ServiceSpec, Status, Subject,
+    SubjectKind,
 };
+use raptor_planner::problems::apps::AppCondition;
+use raptor_planner::problems::volumes::VolumeCondition;
 use raptor_planner::services::Step;
 use raptor_planner::services::desired::with_pre_start_jobs;
 use raptor_planner::services::plan::MovePlan;
@@ -401,15 +402,8 @@ fn newer_backup_problem(status: &VolumeProtectionStatus) -> Option<Problem> {
 
     let volume = &status.volume;
     let time = at.format_time_of_day(wall_clock());
-    let message =
-        format!("{volume}: {target} has a copy from {time}, newer than that of any member");
     let subjects = [Subject::volume(volume), Subject::new(SubjectKind::BackupTarget, target)];
-    let target = quote_for_hint(target);
-    let remedy = format!(
-        "if its owner will not return, `raptor volume recover {volume} --from {target}` continues from the \
-         backup of {time}, without the later writes"
-    );
-    Some(Problem::new(Reason::BackupIsNewer, subjects, message, remedy).into_warning())
+    Some(VolumeCondition::BackupIsNewer { volume, target, time: &time }.about(subjects))
 }
 
 fn nodes(report: &AppReport) -> Vec<Name> {
@@ -500,10 +494,7 @@ fn unattended_deploy_problem(
         return None;
     }
 
-    let message =
-        format!("the deploy of {app} has not started: the coordinator has not received it");
-    let remedy = "look for a full disk, a wrong clock or a broken link in `raptor status`";
-    Some(Problem::new(Reason::DeployUnattended, [Subject::app(app)], message, remedy))
+    Some(AppCondition::DeployUnattended.of(app))
 }
 
 /// Returns placeholder reports for the services of an app whose state is unknown.
@@ -748,8 +739,8 @@ mod tests {
     #[test]
     fn outdated_report_makes_the_state_unknown() {
         let report = AppReport { is_complete: true, ..AppReport::default() };
-        let silent_member =
-            raptor_planner::problems::unreported_tasks_problem(&"web".parse().unwrap());
+        let silent_member = raptor_planner::problems::members::MemberCondition::TasksUnreported
+            .on(&"web".parse().unwrap());
         let reports = AppReports {
             by_app: [("shop".to_owned(), report.clone())].into(),
             is_outdated: true,

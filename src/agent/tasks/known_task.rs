@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use raptor_api::error::format_error_chain;
 use raptor_model::exposure::MemberNetwork;
 use raptor_model::gateway::ListenerReport;
 use raptor_model::service::{HealthTest, RestartCondition};
@@ -22,6 +23,7 @@ use raptor_planner::services::plan::{EXIT_UNKNOWN, ProgramState};
 use raptor_planner::services::status::{TaskReport, TaskStateSummary};
 use raptor_planner::services::{DrainState, TaskState};
 use raptor_runtime::RuntimeKind;
+use raptor_sys::error::is_full_disk;
 use raptor_sys::os::total_memory;
 
 use crate::ingress::publish::RoutedTask;
@@ -50,6 +52,19 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often to poll a task that is still monitored after [`SETTLING_TIME`].
 /// `update_config.monitor` can last for hours.
 const LONG_WATCH_POLL_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Why a task could not be started.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct StartFailure {
+    pub(crate) message: String,
+    is_disk_full: bool,
+}
+
+impl StartFailure {
+    pub(crate) fn new(error: &(dyn std::error::Error + 'static)) -> Self {
+        Self { message: format_error_chain(error), is_disk_full: is_full_disk(error) }
+    }
+}
 
 /// Everything that this member knows about one task. The task manager and the task's runner share
 /// this state.
@@ -99,7 +114,7 @@ pub(crate) struct KnownTask {
     pub(crate) last_output: Option<u64>,
     /// A description of the current step of the task's start, such as pulling the image.
     pub(crate) stage: String,
-    pub(crate) start_error: Option<String>,
+    pub(crate) start_error: Option<StartFailure>,
     pub(crate) notices: Vec<String>,
     pub(crate) traffic: DrainState,
     /// The number of failed attempts to stop the task.
@@ -518,6 +533,7 @@ impl KnownTask {
                 severity,
                 is_unstoppable: self.failed_stops >= FAILING_STOPS,
                 is_out_of_memory: self.is_out_of_memory(now),
+                is_disk_full: self.start_error.as_ref().is_some_and(|error| error.is_disk_full),
                 is_in_start_period: false,
                 has_failed_hook: self.has_failed_hook(),
             },
@@ -537,7 +553,7 @@ impl KnownTask {
     /// Returns a message that says why the task is not ready, or an empty string if it is ready.
     pub(crate) fn problem(&self) -> String {
         if let Some(error) = &self.start_error {
-            return error.clone();
+            return error.message.clone();
         }
         let Some(status) = &self.status else { return self.stage.clone() };
         if status.phase == TaskPhase::Running

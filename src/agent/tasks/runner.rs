@@ -15,7 +15,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::error::format_error_chain;
 use raptor_machines::fence_notice::FenceNotice;
 use raptor_model::gateway::DRAIN_TIMEOUT;
 use raptor_model::manifest::Manifest;
@@ -38,7 +37,7 @@ use crate::ingress::cloud_metadata::MetadataGuard;
 use crate::ingress::gateway::{GatewayLink, OpenTraffic};
 use crate::tasks::data_guard::{DataGuard, mounted_volumes};
 use crate::tasks::gate::{StartGates, lease_path};
-use crate::tasks::known_task::KnownTask;
+use crate::tasks::known_task::{KnownTask, StartFailure};
 use crate::tasks::logs::PreviousLogs;
 use crate::tasks::marker::TaskMarker;
 use crate::tasks::noexec::NoexecMount;
@@ -128,7 +127,7 @@ impl TaskRunner {
             // The task was never created, and the runtime may not be installed, so a stop must not
             // call the runtime.
             Err(StepAbort::Failed(error)) => {
-                drop(self.report_failure(format_error_chain(&error)).await);
+                drop(self.report_failure(StartFailure::new(&error)).await);
             }
         }
         self.context.preparer.remove_task_files(&self.id).await;
@@ -142,7 +141,7 @@ impl TaskRunner {
     pub(crate) async fn run_placeholder(self) {
         self.update(|task| "waiting for its runtime to respond".clone_into(&mut task.stage));
         if let Ok(Err(reason)) = self.unless_stopped(self.watch.check_available()).await {
-            drop(self.report_failure(reason.to_string()).await);
+            drop(self.report_failure(StartFailure::new(&reason)).await);
         }
     }
 
@@ -176,7 +175,7 @@ impl TaskRunner {
                 FETCH_VALIDITY
             }
             Err(StepAbort::Failed(error)) => {
-                self.update(|task| task.start_error = Some(format_error_chain(&error)));
+                self.update(|task| task.start_error = Some(StartFailure::new(&error)));
                 START_RETRY_DELAY
             }
             Err(StepAbort::Stopped) => return,
@@ -374,7 +373,7 @@ impl TaskRunner {
 
         let ended = match self.start(spec, noexec).await {
             Ok(()) => self.unless_stopped(self.supervise(&spec.service.post_start)).await,
-            Err(StepAbort::Failed(error)) => self.report_failure(format_error_chain(&error)).await,
+            Err(StepAbort::Failed(error)) => self.report_failure(StartFailure::new(&error)).await,
             Err(StepAbort::Stopped) => Err(StepAbort::Stopped),
         };
         if ended.is_err() {
@@ -432,7 +431,7 @@ impl TaskRunner {
     async fn resume(&self) {
         self.wait_for(|task| (task.must_resume || task.service().is_some()).then_some(())).await;
         if let Err(error) = self.restore_secrets().await {
-            self.update(|task| task.start_error = Some(format_error_chain(&error)));
+            self.update(|task| task.start_error = Some(StartFailure::new(&error)));
         }
         loop {
             self.wait_for(|task| task.must_resume.then_some(())).await;
@@ -441,7 +440,7 @@ impl TaskRunner {
             }
             boot_marker::ensure().await;
             self.context.gates.wait_and_hold_open(self.id.app()).await;
-            let error = self.start_again().await.err().map(|error| format_error_chain(&error));
+            let error = self.start_again().await.err().map(|error| StartFailure::new(&error));
             self.watch.fresh_task_status(&self.id).await;
             self.update(|task| {
                 task.must_resume = false;
@@ -467,11 +466,11 @@ impl TaskRunner {
     /// Reports that the task could not be started, and returns when it is time for another attempt.
     /// Whatever the runtime has kept of the task, such as a container whose executable is missing,
     /// stays until the coordinator stops the task.
-    async fn report_failure(&self, reason: String) -> Result<(), StepAbort> {
-        tracing::warn!(task = %self.id, error = %reason, "a task could not be started");
+    async fn report_failure(&self, failure: StartFailure) -> Result<(), StepAbort> {
+        tracing::warn!(task = %self.id, error = %failure.message, "a task could not be started");
         self.update(|task| {
             task.is_starting = false;
-            task.start_error = Some(reason);
+            task.start_error = Some(failure);
         });
         self.watch.request_listing();
         let next_try = async {

@@ -8,6 +8,7 @@ use raptor_api::AgentError;
 use raptor_model::snapshot::{OmissionReason, RepositoryReport, SnapshotKind};
 use raptor_model::volume_history::ForkCheck;
 use raptor_model::{AppRecord, AppRecords, DataKey, EventKind, Name, NodeId};
+use raptor_planner::problems::faults::Fault;
 use raptor_planner::services::forks::{Leftover, leftovers_on};
 use raptor_planner::services::volumes::AppVolume;
 use raptor_sys::async_fs;
@@ -15,7 +16,6 @@ use raptor_sys::clock::wall_clock;
 use raptor_sys::retry::retry_until;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::faults::Fault;
 use crate::scheduler::membership::ClusterMember;
 use crate::volumes::guard::check_no_writers;
 use crate::volumes::owner::SnapshotPlan;

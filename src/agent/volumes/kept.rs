@@ -10,6 +10,7 @@ use raptor_api::snapshots::TakeSnapshot;
 use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::{RepositoryReport, SnapshotKind};
 use raptor_model::{AppRecord, AppRecords, NodeId, Purpose, Status};
+use raptor_planner::problems::faults::Fault;
 use raptor_planner::services::replication::{
     KeptCopyState, KeptProtection, STANDBY_ABSENCE_MAX, StorageMembers, VolumeGroup,
     assess_kept_group, choose_kept_holder, holders_of_kept_volumes, is_kept_with_copies,
@@ -21,7 +22,7 @@ use tokio::sync::OwnedMutexGuard;
 
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
 use crate::cluster::facts::Fact;
-use crate::cluster::faults::{Fault, Subsystem};
+use crate::cluster::faults::Subsystem;
 use crate::cluster::observations::FleetObservation;
 use crate::cluster::view::ClusterView;
 use crate::volumes::VolumeContext;

@@ -26,6 +26,7 @@ use raptor_api::AgentError;
 use raptor_model::migration::convert_snapshots;
 use raptor_model::snapshot::{RepositoryId, RepositoryReport};
 use raptor_model::time::DAY;
+use raptor_planner::problems::faults::Fault;
 use raptor_runtime::NamedLocks;
 use raptor_snapshots::is_low_on_space;
 use raptor_sys::clock::{random_bytes, wall_clock};
@@ -35,7 +36,7 @@ use tokio::sync::{Notify, OwnedMutexGuard};
 use tokio::time::Instant;
 
 use crate::cluster::facts::Fact;
-use crate::cluster::faults::{Fault, Subsystem};
+use crate::cluster::faults::Subsystem;
 use crate::peers::caller::Caller;
 use crate::volumes::forks::removed_app_fork_fault;
 use crate::volumes::repositories::catalog::{Catalog, snapshots_to_report};

@@ -14,7 +14,7 @@ use raptor_client::interrupt::Interrupt;
 use raptor_client::network::port_check::firewall_caveat;
 use raptor_compose::{ParsedProject, ProjectFiles, ReadRequest, read};
 use raptor_model::gateway::{HTTP_PORT, HTTPS_PORT, ListenerError};
-use raptor_planner::problems::SHARE_WEB_PORTS;
+use raptor_planner::problems::share_web_ports;
 use raptor_planner::services::deploy::outcome::DeployResult;
 use raptor_planner::services::{ChangeKind, ServiceChange, Step, desired};
 use serde_json::{Map, Value, json};
@@ -301,7 +301,7 @@ fn failure_hint(deployed: &Deployed, kind: FailureKind) -> Option<String> {
         DeployResult::ServiceDown => Some(format!(
             "{running} is deployed, but the service was down before; run `raptor status` for the cause and the remedy"
         )),
-        DeployResult::PortTaken if is_web_port_taken(deployed) => Some(SHARE_WEB_PORTS.to_owned()),
+        DeployResult::PortTaken if is_web_port_taken(deployed) => Some(share_web_ports().to_string()),
         DeployResult::PortTaken => Some(
             "the tasks are ready, but cannot be reached on that port: free the port, change `ports`, or \
              add `x-machines` to the port to publish it only on some members"

@@ -18,6 +18,7 @@ use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
 use serde_json::json;
 
+use crate::cli::commands::status::render_remedy;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, ReportText, Table};
@@ -79,8 +80,8 @@ impl Report for DoctorReport {
         text.line("");
         let mut unchecked = BTreeMap::<_, Vec<String>>::new();
         for finding in &self.diagnosis.findings {
-            let message = printable(&finding.message);
-            let remedy = printable(&finding.remedy);
+            let message = printable(&finding.problem.message);
+            let remedy = render_remedy(&finding.problem.remedy);
             if finding.result == Verdict::NotChecked {
                 unchecked
                     .entry((&finding.node, message))
@@ -88,7 +89,7 @@ impl Report for DoctorReport {
                     .push(display_name(finding.check));
             } else {
                 let label = display_name(finding.result);
-                text.push_labelled(&format!("{label}: {message}\n   hint: {remedy}\n"));
+                text.push_labelled(&format!("{label}: {message}\n{remedy}"));
             }
         }
         for ((node, reason), checks) in unchecked {

@@ -13,7 +13,7 @@ use raptor_client::network::port_check::firewall_caveat;
 use raptor_model::display::printable;
 use raptor_model::exposure::OpenPorts;
 use raptor_model::{JobState, Name};
-use raptor_planner::problems::CONSENT_REMEDY;
+use raptor_planner::problems::consent_remedy;
 use raptor_planner::services::status::{
     AppState, AppStatus, JobReport, ServiceKind, ServiceReport, TaskReport,
 };
@@ -125,7 +125,7 @@ impl Report for Services {
             for ServiceReport { service, open, .. } in services {
                 for ports in open {
                     let remark = if ports.awaits_consent {
-                        format!("; {CONSENT_REMEDY}")
+                        format!("; {}", consent_remedy())
                     } else {
                         firewall_caveat(ports).to_owned()
                     };

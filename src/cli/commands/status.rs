@@ -17,7 +17,7 @@ use raptor_client::journal::notes;
 use raptor_client::secrets::foreign_key_warnings;
 use raptor_client::status::{ClusterStatus, plan_lines};
 use raptor_model::display::{format_duration, printable};
-use raptor_model::{Problem, ProblemKind, Purpose, Timestamp};
+use raptor_model::{Problem, ProblemKind, Purpose, Remedy, Timestamp};
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::problems::unreachable_agent_problem;
 use raptor_sys::clock::wall_clock;
@@ -128,7 +128,7 @@ async fn watch(globals: &GlobalOptions, connection: Connection) -> CommandResult
     }
 }
 
-/// Renders each problem, followed by its consequences and a hint on how to fix it.
+/// Renders each problem, followed by its consequences and the steps that fix it.
 pub fn render_problems(problems: &[Problem]) -> String {
     let mut text = String::new();
     for problem in problems {
@@ -137,9 +137,17 @@ pub fn render_problems(problems: &[Problem]) -> String {
         for consequence in &problem.consequences {
             let _ = writeln!(text, "         - {}", printable(&consequence.message));
         }
-        let _ = writeln!(text, "   hint: {}", printable(&problem.remedy));
+        text.push_str(&render_remedy(&problem.remedy));
     }
     text
+}
+
+/// Renders each step of `remedy` as a hint on a line of its own.
+pub fn render_remedy(remedy: &Remedy) -> String {
+    remedy
+        .steps()
+        .iter()
+        .fold(String::new(), |text, step| text + "   hint: " + &printable(step) + "\n")
 }
 
 /// Renders an agent's identity, version, modules and links as text.

@@ -10,11 +10,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_machines::ssh::shell::{quote, quote_all};
-use raptor_model::display::format_duration;
 use raptor_model::shell::quote_for_hint;
-use raptor_model::{Problem, ProblemKind, Reason, SubjectKind, Timestamp};
+use raptor_model::{Problem, ProblemKind, Reason, Remedy, SubjectKind, Timestamp};
 use raptor_planner::fields;
-use serde::Serialize;
+use raptor_planner::problems::hosts::{Blocked, HostCondition, HostProblem};
+use serde::{Serialize, Serializer};
 
 use crate::connect::endpoint::Endpoint;
 use crate::doctor::diagnosis::evidence::{ClusterEvidence, MachineEvidence};
@@ -84,12 +84,15 @@ pub enum Verdict {
 
 impl Verdict {
     fn of(problem: &Problem) -> Self {
+        if problem.reason == Reason::NotChecked {
+            return Self::NotChecked;
+        }
         if problem.is_warning() { Self::Warning } else { Self::Problem }
     }
 }
 
-/// The result of one check on one machine or on the whole cluster, with advice on fixing it.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+/// A problem that one check has found, on one machine or in the whole cluster.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Finding {
     /// How serious the finding is.
     pub result: Verdict,
@@ -97,24 +100,32 @@ pub struct Finding {
     pub check: Check,
     /// The name of the machine, or `None` if the finding is about the cluster.
     pub node: Option<String>,
-    /// A description of what is wrong.
-    pub message: String,
-    /// Advice on how to fix it. Empty if there is none.
-    pub remedy: String,
+    /// What is wrong, and how to fix it.
+    pub problem: Problem,
     /// A command that the user can run in this host's shell to fix or investigate it.
     pub command: Option<String>,
 }
 
-impl Finding {
-    fn remedy(&mut self, remedy: impl Into<String>) -> &mut Self {
-        self.remedy = remedy.into();
-        self
-    }
+/// The JSON has the problem's words beside the finding's fields. The problem's own `command` is left
+/// out, because [`Finding::command`] is the complete form of it.
+impl Serialize for Finding {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        #[derive(Serialize)]
+        struct Flat<'a> {
+            result: Verdict,
+            check: Check,
+            node: Option<&'a str>,
+            message: &'a str,
+            #[serde(flatten)]
+            remedy: &'a Remedy,
+            command: Option<&'a str>,
+        }
 
-    /// Sets the suggested command, and a remedy that quotes the command followed by its `effect`.
-    fn command(&mut self, command: String, effect: &str) {
-        self.remedy = format!("`{command}` {effect}");
-        self.command = Some(command);
+        let Problem { message, remedy, .. } = &self.problem;
+        let node = self.node.as_deref();
+        let command = self.command.as_deref();
+        Flat { result: self.result, check: self.check, node, message, remedy, command }
+            .serialize(serializer)
     }
 }
 
@@ -134,7 +145,7 @@ pub fn diagnose(cluster: &ClusterEvidence) -> Diagnosis {
         Status, Udp, Version,
     };
 
-    let mut checker = Checker { cluster, findings: Vec::new() };
+    let mut checker = Checker { cluster, findings: Vec::new(), passed: BTreeSet::new() };
     for machine in cluster.machines.iter().filter(|machine| !cluster.is_replaced(machine)) {
         checker.check_ssh(machine);
         checker.check_agent(machine);
@@ -154,7 +165,7 @@ pub fn diagnose(cluster: &ClusterEvidence) -> Diagnosis {
         checker.check_recovery();
     }
 
-    let mut findings = checker.findings;
+    let Checker { mut findings, passed, .. } = checker;
     findings.retain(|finding| {
         cluster.only.is_none() || finding.node.is_none() || finding.node == cluster.only
     });
@@ -179,7 +190,8 @@ pub fn diagnose(cluster: &ClusterEvidence) -> Diagnosis {
         Status,
     ];
     let worst = |check| {
-        findings.iter().find(|finding| finding.check == check).map(|finding| finding.result)
+        let found = findings.iter().find(|finding| finding.check == check);
+        found.map(|finding| finding.result).or(passed.contains(&check).then_some(Verdict::Ok))
     };
     let mut checks: BTreeMap<Check, Verdict> =
         all.map(|check| (check, worst(check).unwrap_or(Verdict::NotApplicable))).into();
@@ -187,7 +199,6 @@ pub fn diagnose(cluster: &ClusterEvidence) -> Diagnosis {
     // problem.
     checks.entry(Status).and_modify(|verdict| *verdict = status_verdict.min(*verdict));
 
-    findings.retain(|finding| finding.result != Verdict::Ok);
     Diagnosis { checks, findings }
 }
 
@@ -195,42 +206,44 @@ pub fn diagnose(cluster: &ClusterEvidence) -> Diagnosis {
 struct Checker<'a> {
     cluster: &'a ClusterEvidence,
     findings: Vec<Finding>,
+    /// The checks that have passed on at least one selected machine.
+    passed: BTreeSet<Check>,
 }
 
 impl<'a> Checker<'a> {
-    /// Adds a finding about `machine`, or about the cluster if that is `None`. Returns the finding,
-    /// so that the caller can add a remedy.
-    fn add(
+    /// Adds a finding about `machine`, or about the cluster if that is `None`.
+    fn report(
         &mut self,
-        result: Verdict,
         check: Check,
         machine: Option<&MachineEvidence>,
-        message: impl Into<String>,
-    ) -> &mut Finding {
-        let index = self.findings.len();
+        condition: HostCondition<'_>,
+    ) {
+        let node = machine.map(MachineEvidence::name);
+        let HostProblem { problem, shell_command } = condition.on(node);
+        let node = node.map(str::to_owned);
         self.findings.push(Finding {
-            result,
+            result: Verdict::of(&problem),
             check,
-            node: machine.map(|machine| machine.name().to_owned()),
-            message: message.into(),
-            remedy: String::new(),
-            command: None,
+            node,
+            problem,
+            command: shell_command,
         });
-        &mut self.findings[index]
     }
 
     fn ok(&mut self, check: Check, machine: &MachineEvidence) {
-        self.add(Verdict::Ok, check, Some(machine), "");
+        if self.cluster.only.as_ref().is_none_or(|only| only == machine.name()) {
+            self.passed.insert(check);
+        }
     }
 
     /// Records that the evidence for `check` is missing on `machine`.
     fn not_checked(&mut self, check: Check, machine: &MachineEvidence) {
-        let reason = match &machine.failure {
+        let why = match &machine.failure {
             Some(reason) => reason,
             None if machine.agent.is_none() => "its agent is unreachable",
             None => "the machine did not report this",
         };
-        self.add(Verdict::NotChecked, check, Some(machine), reason);
+        self.report(check, Some(machine), HostCondition::NotChecked { why });
     }
 
     /// Returns the command with which the user can run `script` on the machine, as the agent's
@@ -305,12 +318,7 @@ impl<'a> Checker<'a> {
         let Some(fix) = firewall::find_blocking_interface(listing, interface) else {
             return false;
         };
-        let message = format!(
-            "{} on {} blocks traffic from members on {interface}",
-            fix.firewall,
-            machine.name()
-        );
-        self.report_firewall(result, machine, message, &fix);
+        self.report_firewall(result, machine, Blocked::Interface(interface), &fix);
         true
     }
 
@@ -319,8 +327,11 @@ impl<'a> Checker<'a> {
     /// Every agent's report counts, because some problems are only known to the affected agent.
     fn check_status(&mut self) -> Verdict {
         let cluster = self.cluster;
-        let result = if cluster.status.is_some() { Verdict::Ok } else { Verdict::NotChecked };
-        self.add(result, Check::Status, None, NO_AGENT);
+        if cluster.status.is_some() {
+            self.passed.insert(Check::Status);
+        } else {
+            self.report(Check::Status, None, HostCondition::NotChecked { why: NO_AGENT });
+        }
 
         let is_selected = |machine: &&MachineEvidence| {
             cluster.only.as_ref().is_none_or(|only| only == machine.name())
@@ -356,7 +367,7 @@ impl<'a> Checker<'a> {
             return;
         }
 
-        let Problem { kind, reason, message, remedy, command, .. } = problem;
+        let Problem { kind, reason, command, .. } = problem;
         let result = Verdict::of(problem);
         let cluster = self.cluster;
         let find_machine =
@@ -366,7 +377,7 @@ impl<'a> Checker<'a> {
         if let (Reason::DiskFull | Reason::DiskNearlyFull, [Some(machine)]) =
             (reason, &machines[..])
         {
-            return self.report_full_disk(result, machine, message);
+            return self.report_full_disk(machine, Some(problem));
         }
 
         // Each machine gets its finding, even if the problem must be listed for another machine.
@@ -387,7 +398,13 @@ impl<'a> Checker<'a> {
             _ => Check::Status,
         };
         let command = command.as_ref().map(|words| format!("{} {words}", self.cluster.raptor));
-        self.add(result, check, None, message).remedy(remedy).command = command;
+        self.findings.push(Finding {
+            result,
+            check,
+            node: None,
+            problem: problem.clone(),
+            command,
+        });
     }
 
     /// Returns whether `problem` says that members are unreachable, and a finding already says why.
@@ -424,9 +441,10 @@ impl<'a> Checker<'a> {
         let (document, backup) = match known {
             Ok((document, _)) if fields::throwaway_cluster_flag().exists(document) => return,
             Ok((document, config)) => (document, &config.backup),
-            Err(reason) => {
-                self.add(Verdict::NotChecked, Check::Backup, None, &reason);
-                self.add(Verdict::NotChecked, Check::RecoveryKey, None, reason);
+            Err(why) => {
+                for check in [Check::Backup, Check::RecoveryKey] {
+                    self.report(check, None, HostCondition::NotChecked { why: &why });
+                }
                 return;
             }
         };
@@ -445,41 +463,34 @@ impl<'a> Checker<'a> {
             let saved_at = serde_json::from_value::<Timestamp>(one_off["volumes"][name].clone());
             !saved_at.is_ok_and(|at| now.since(at) <= MAX_MANUAL_BACKUP_AGE)
         });
-        let (result, message) = match times.max().map(|at: Timestamp| now.since(at)) {
-            None => (Verdict::Warning, "no backup of the cluster is recorded".to_owned()),
-            Some(age) if age <= limit => (Verdict::Ok, String::new()),
-            Some(age) => {
-                (Verdict::Warning, format!("the last backup is {} old", format_duration(age)))
-            }
-        };
-        let directory = if backup.targets.is_empty() { " ~/raptor-backups" } else { "" };
-        if volumes.is_empty() || !backup.targets.is_empty() {
-            self.add(result, Check::Backup, None, message).command(
-                format!("{raptor} backup{directory}"),
-                "creates a backup; set `backup.every_ms` for regular backups",
-            );
-        } else {
+        let age = times.max().map(|at: Timestamp| now.since(at));
+        if !volumes.is_empty() && backup.targets.is_empty() {
             // A configured target without volumes is a problem that the status reports.
-            let message = format!("no backup has the data of {}", volumes.join(", "));
-            self.add(Verdict::Warning, Check::Backup, None, message).command(
-                format!("{raptor} {ADD_TARGET_EXAMPLE}"),
-                "adds a target for the volumes, with your own URL; set `backup.every_ms` for regular backups",
+            let fix = &format!("{raptor} {ADD_TARGET_EXAMPLE}");
+            self.report(
+                Check::Backup,
+                None,
+                HostCondition::VolumesNotBackedUp { volumes: &volumes, fix },
             );
+        } else if age.is_some_and(|age| age <= limit) {
+            self.passed.insert(Check::Backup);
+        } else {
+            let directory = if backup.targets.is_empty() { " ~/raptor-backups" } else { "" };
+            let fix = &format!("{raptor} backup{directory}");
+            self.report(Check::Backup, None, HostCondition::BackupOld { age, fix });
         }
 
         let keys = fields::recovery_keys().keys(document);
-        let saved = fields::saved_recovery_key().get(document);
-        let is_saved = saved.is_some_and(|saved| keys.contains(&saved));
-        let result = if is_saved { Verdict::Ok } else { Verdict::Warning };
-        let message = "nobody has confirmed a copy of the recovery key, which is needed to restore any backup";
-        let finding = self.add(result, Check::RecoveryKey, None, message);
-        let command = format!("{raptor} secret recovery --saved");
-        let place = key_file.as_ref().map_or_else(
+        if fields::saved_recovery_key().get(document).is_some_and(|saved| keys.contains(&saved)) {
+            self.passed.insert(Check::RecoveryKey);
+            return;
+        }
+        let place = &key_file.as_ref().map_or_else(
             || format!("the key (`{raptor} secret recovery` says where it is)"),
             |path| path.display().to_string(),
         );
-        finding.remedy(format!("copy {place} to a safe place elsewhere, then run `{command}`"));
-        finding.command = Some(command);
+        let fix = &format!("{raptor} secret recovery --saved");
+        self.report(Check::RecoveryKey, None, HostCondition::RecoveryKeyNotSaved { place, fix });
     }
 }
 

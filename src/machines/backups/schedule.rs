@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raptor_model::shell::quote_for_hint;
-use raptor_model::{FieldChange, NodeId, Problem, Reason, Subject, SubjectKind, Timestamp};
+use raptor_model::{FieldChange, NodeId, Problem, Timestamp};
 use raptor_planner::fields;
+use raptor_planner::problems::cluster::{BackupPart, ClusterCondition};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -172,18 +172,13 @@ impl BackupState {
         let archive = self.last_backup(name).at?;
         let upload = self.last_volume_backup(name);
         let limit = Duration::from_millis(self.config.every_ms).saturating_mul(2) + RETRY_INTERVAL;
-        let state = match upload.at {
-            _ if upload.error.is_some() || self.config.every_ms == 0 => return None,
-            Some(at) if archive.since(at) <= limit => return None,
-            Some(at) => format!("the volumes in {name} are from {} UTC", at.format_date_time()),
-            None => format!("{name} has no volumes yet"),
-        };
-        let message = format!("{state}: their upload has not finished");
-        let remedy = "wait, or raise `volumes.max_rate`";
-        let target = Subject::new(SubjectKind::BackupTarget, name);
+        let is_recent = upload.at.is_some_and(|at| archive.since(at) <= limit);
+        if is_recent || upload.error.is_some() || self.config.every_ms == 0 {
+            return None;
+        }
         Some(
-            Problem::new(Reason::VolumeBackupLate, [target], message, remedy)
-                .into_warning_if(upload.at.is_none()),
+            ClusterCondition::VolumeBackupLate { target: name, uploaded_at: upload.at }
+                .into_problem(),
         )
     }
 
@@ -206,18 +201,7 @@ impl BackupState {
     /// none unasked, because the uploads may cost money.
     pub fn undecided_targets(&self) -> impl Iterator<Item = Problem> {
         let undecided = self.config.targets.iter().filter(|(_, target)| target.volumes.is_none());
-        undecided.map(|(name, _)| {
-            Problem::with_command(
-                Reason::BackupLacksVolumes,
-                [Subject::new(SubjectKind::BackupTarget, name)],
-                format!("the backups in {name} contain no volumes"),
-                &format!(
-                    "config set {} true",
-                    quote_for_hint(format!("backup.targets.{name}.volumes"))
-                ),
-                "adds them; set it to false to back up only the configuration",
-            )
-        })
+        undecided.map(|(target, _)| ClusterCondition::BackupLacksVolumes { target }.into_problem())
     }
 
     /// Returns the problems of failed and late backups.
@@ -228,59 +212,33 @@ impl BackupState {
         // they are off.
         if self.config.every_ms != 0 {
             for name in self.config.targets.keys() {
-                problems.extend(ARCHIVE.problems(name, &self.last_backup(name)));
+                problems.extend(record_problems(
+                    BackupPart::Archive,
+                    name,
+                    &self.last_backup(name),
+                ));
             }
         }
         for name in self.volume_targets() {
-            problems.extend(VOLUMES.problems(name, &self.last_volume_backup(name)));
+            problems.extend(record_problems(
+                BackupPart::Volumes,
+                name,
+                &self.last_volume_backup(name),
+            ));
         }
         problems.into_iter()
     }
 }
 
-/// How the problems of one part of a backup are reported.
-struct BackupProblemWording {
-    noun: &'static str,
-    failed: Reason,
-    not_deleted: Reason,
-}
-
-const ARCHIVE: BackupProblemWording = BackupProblemWording {
-    noun: "backup",
-    failed: Reason::BackupFailed,
-    not_deleted: Reason::OldBackupsKept,
-};
-
-const VOLUMES: BackupProblemWording = BackupProblemWording {
-    noun: "backup of volumes",
-    failed: Reason::VolumeBackupFailed,
-    not_deleted: Reason::OldVolumeBackupsKept,
-};
-
-impl BackupProblemWording {
-    fn problems(&self, target: &str, record: &LastBackup) -> Vec<Problem> {
-        let subjects = || [Subject::new(SubjectKind::BackupTarget, target)];
-
-        let mut problems = Vec::new();
-        if let Some(error) = &record.error {
-            let message = format!("the {} to {target} failed: {error}", self.noun);
-            let effect = "tries again; if that fails, correct the target or its credentials";
-            problems.push(Problem::with_command(
-                self.failed,
-                subjects(),
-                message,
-                "backup",
-                effect,
-            ));
-        }
-        if let Some(error) = &record.left {
-            let message = format!("old backups in {target} could not be deleted: {error}");
-            let remedy = "allow raptor to delete files in that target";
-            problems
-                .push(Problem::new(self.not_deleted, subjects(), message, remedy).into_warning());
-        }
-        problems
+fn record_problems(part: BackupPart, target: &str, record: &LastBackup) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    if let Some(cause) = &record.error {
+        problems.push(ClusterCondition::BackupFails { target, part, cause }.into_problem());
     }
+    if let Some(cause) = &record.left {
+        problems.push(ClusterCondition::OldBackupsKept { target, part, cause }.into_problem());
+    }
+    problems
 }
 
 #[cfg(test)]

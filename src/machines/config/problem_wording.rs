@@ -1,6 +1,7 @@
 //! Describes problems of the document's configuration for users.
 
-use raptor_model::{FieldChange, FieldPath, Reason, Subject, SubjectKind};
+use raptor_model::{FieldChange, FieldPath};
+use raptor_planner::problems::cluster::ClusterCondition;
 
 use crate::config::{Problem, Severity};
 use crate::ssh::shell::quote;
@@ -15,14 +16,12 @@ pub fn to_text(problem: &Problem) -> String {
 /// Converts a configuration problem into the form that `raptor status` lists.
 pub fn to_cluster_problem(problem: &Problem) -> raptor_model::Problem {
     let command = problem.fix.as_ref().map_or_else(|| "config edit".to_owned(), arguments);
-    let subjects = [Subject::new(SubjectKind::Setting, &problem.path)];
-    raptor_model::Problem::with_command(
-        Reason::SettingInvalid,
-        subjects,
-        message(problem),
-        &command,
-        "fixes it",
-    )
+    let condition = ClusterCondition::SettingInvalid {
+        path: &problem.path.to_string(),
+        description: &message(problem),
+        command: &command,
+    };
+    condition.into_problem()
 }
 
 fn message(problem: &Problem) -> String {

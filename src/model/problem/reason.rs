@@ -69,6 +69,12 @@ reasons! {
         AgentPanicked,
         /// An agent keeps restarting after panics.
         AgentKeepsPanicking,
+        /// `doctor` has found that a member's agent is not running, or hangs.
+        AgentDown,
+        /// `doctor` cannot log in to a member.
+        LoginFails,
+        /// `doctor` has found the same SSH host key on two machines.
+        HostKeyShared,
     ]
     Disk: [
         /// A member's disk is full.
@@ -81,6 +87,8 @@ reasons! {
     Engine: [
         /// Docker does not respond on a member that needs it.
         EngineUnreachable,
+        /// `doctor` has found a container engine that raptor cannot use.
+        EngineUnsupported,
     ]
     Clock: [
         /// A member's clock differs from the clocks of its neighbours by over a minute.
@@ -120,6 +128,12 @@ reasons! {
         ParentUnusable,
         /// The router has not mapped the agent's UDP port.
         PortNotMapped,
+        /// `doctor` has found that a member lacks a direct link to other members.
+        LinkMissing,
+        /// `doctor` has found a link that carries only small packets.
+        MtuSmall,
+        /// `doctor` has found that a machine cannot resolve one of its own names.
+        NameNotResolved,
     ]
     Document: [
         /// A member has not received the cluster's document yet.
@@ -153,6 +167,8 @@ reasons! {
         UpgradeUnfinished,
         /// A member runs an older version of raptor than other members.
         VersionOlder,
+        /// `doctor` has found that a member runs another version than the user's host.
+        VersionDiffers,
     ]
     Fleet: [
         /// A scaling rule has fewer machines than it requires.
@@ -318,6 +334,10 @@ reasons! {
         OldVolumeBackupsKept,
         /// The restore of a backup has not finished.
         RestoreUnfinished,
+        /// `doctor` has found no recent backup.
+        BackupOld,
+        /// `doctor` has found that nobody has confirmed a copy of the recovery key.
+        RecoveryKeyNotSaved,
     ]
     Bans: [
         /// A member cannot block the banned addresses.
@@ -359,6 +379,8 @@ reasons! {
         /// A member ignores the coordinator's orders, because the coordinator has not received that
         /// member's changes to the document.
         OrdersIgnored,
+        /// `doctor` could not collect the evidence for a check.
+        NotChecked,
         /// A newer version uses a reason that this version does not know.
         #[default]
         #[serde(other)]

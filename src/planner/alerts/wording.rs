@@ -152,12 +152,12 @@ pub(super) fn notification(
 /// services truncate long messages.
 fn paragraph(problem: &Problem) -> String {
     let message = shortened(&problem.message);
-    let remedy = printable_prefix(&problem.remedy, usize::MAX);
     let consequences = problem.consequences.iter().map(|consequence| &consequence.message);
 
-    // The options of a remedy are easier to find on separate lines.
-    let options = remedy.replace("; ", "\n- ");
-    let mut lines = vec![format!("Problem: {message}"), format!("What to do:\n- {options}")];
+    let mut lines = vec![format!("Problem: {message}"), "What to do:".to_owned()];
+    for step in problem.remedy.steps() {
+        lines.push(format!("- {}", printable_prefix(step, usize::MAX)));
+    }
     lines.extend(list("Consequences:", consequences));
     lines.join("\n")
 }

@@ -1,23 +1,17 @@
 //! Groups problems by their root cause, so that two dead machines are one problem and not five.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::iter::once;
 
-use raptor_model::{Problem, ProblemKind, Reason, Subject, SubjectKind};
+use raptor_model::{Problem, ProblemKind, Reason, Remedy, Subject, SubjectKind};
 
-use crate::member_overview::restart_advice;
 use crate::problems::RESUME_HEALING;
+use crate::problems::missing_members::restart_advice;
 
 /// The services and volumes that each service needs.
 pub(super) type Dependencies = BTreeMap<Subject, BTreeSet<Subject>>;
 
 /// The maximum number of remedies of consequences that the remedy of an outage repeats.
 const REMEDIES_MAX: usize = 3;
-
-/// The warning that precedes any advice to recover a volume. The members cannot tell a dead machine
-/// from a hung agent or a network partition, and tasks outlive their agent.
-const CHECK_BEFORE_RECOVERY: &str = "before you recover a volume, check that its machine is really down: if only \
-    the agent is unreachable, the tasks there may still accept writes";
 
 /// Moves each problem that another problem explains into the `consequences` of its root cause.
 ///
@@ -202,29 +196,35 @@ fn add_remedies(outage: &mut Problem, consequences: &[Problem]) {
         problem.reason == Reason::MemberIsolated
             || problem.command.as_deref() == Some(RESUME_HEALING)
     };
-    let harmless_remedies = consequences.iter().filter(has_harmless_remedy);
-    let harmless_remedies = harmless_remedies.map(|problem| problem.remedy.clone());
+    let steps_of = |problem: &Problem| problem.remedy.steps().to_vec();
+    let harmless: Remedy =
+        consequences.iter().filter(has_harmless_remedy).flat_map(steps_of).collect();
 
     let recoveries = recoveries(consequences);
     if recoveries.is_empty() {
-        let steps: Vec<String> = once(outage.remedy.clone()).chain(harmless_remedies).collect();
-        outage.remedy = steps.join("; ");
+        outage.remedy = outage.remedy.clone().then(harmless);
         return;
     }
 
     // The outage's own remedy ends with `prune`, which rejects a member whose volumes have not been
     // recovered.
     let members: Vec<&str> = outage.subject_names(SubjectKind::Member).collect();
-    let mut steps = vec![restart_advice(&members)];
-    steps.extend(harmless_remedies);
+    let mut remedy = Remedy::from(restart_advice(&members)).then(harmless);
+    // The members cannot tell a dead machine from a hung agent or a network partition, and tasks
+    // outlive their agent.
     if recoveries.iter().any(|problem| problem.reason != Reason::LeaseExpired) {
-        steps.push(CHECK_BEFORE_RECOVERY.to_owned());
+        remedy = remedy.then(
+            "before you recover a volume, check that its machine is really down: if only the agent is \
+             unreachable, the tasks there may still accept writes",
+        );
     }
-    steps.extend(recoveries.iter().take(REMEDIES_MAX).map(|problem| problem.remedy.clone()));
+    for recovery in recoveries.iter().take(REMEDIES_MAX) {
+        remedy = remedy.then(recovery.remedy.clone());
+    }
     if recoveries.len() > REMEDIES_MAX {
-        steps.push("then run `raptor status` to see the remaining volumes".to_owned());
+        remedy = remedy.then("then run `raptor status` to see the remaining volumes");
     }
-    outage.remedy = steps.join("; ");
+    outage.remedy = remedy;
 
     // A member that is only suspected usually responds again within seconds.
     if outage.reason != Reason::MemberSuspect {

@@ -1,6 +1,6 @@
 //! Reports failed, missed and paused jobs as problems, each with a remedy.
 
-use raptor_model::{JobState, Name, Problem, Reason, Subject};
+use raptor_model::{JobState, Name, Problem, Reason, Subject, steps};
 
 use crate::services::status::{AppState, AppStatus, JobReport, ServiceReport};
 
@@ -72,13 +72,16 @@ pub(super) fn job_problem(
             return Some(problem(Reason::JobFailed, what, end_run_advice(name)));
         }
 
-        return Some(Problem::with_command(
-            Reason::JobFailed,
-            [subject.clone()],
-            message("a run has failed, and another run is in progress"),
-            &format!("logs {name} --previous"),
-            "shows why; the problem is resolved when a run succeeds",
-        ));
+        return Some(
+            Problem::with_command(
+                Reason::JobFailed,
+                [subject.clone()],
+                message("a run has failed, and another run is in progress"),
+                &format!("logs {name} --previous"),
+                "shows why",
+            )
+            .then("the problem is resolved when a run succeeds"),
+        );
     }
 
     if !job.is_missed {
@@ -108,7 +111,8 @@ fn unknown_outcome(subject: &Subject, service: &ServiceReport, job: &JobReport) 
         message = format!("{message}, and it may still be running on {}", members.join(", "));
     }
 
-    let remedy = format!("first check what that run has done; then {}", retry_advice(name, job));
+    let retry = retry_advice(name, job);
+    let remedy = steps!["first check what that run has done", "then {retry}"];
     let subjects = members.iter().map(Subject::member).chain([subject.clone()]);
     Problem::new(Reason::JobOutcomeUnknown, subjects, message, remedy)
 }

@@ -3,6 +3,8 @@
 use serde_json::{Value, json};
 
 use super::*;
+use crate::problems::members::MemberCondition;
+use crate::services::member_report::RuntimeProblem;
 
 const NONE: [&str; 0] = [];
 
@@ -97,7 +99,7 @@ fn remedy_of_a_service_fits_the_fault_of_its_task() {
         (task("unhealthy"), "correct the cause that `raptor logs shop/db` shows"),
     ] {
         let problems = of_apps(&[app("degraded", &json!({"ready": 0, "tasks": [task]}))]);
-        assert!(problems[0].remedy.starts_with(expected), "{}", problems[0]);
+        assert!(problems[0].remedy.to_string().starts_with(expected), "{}", problems[0]);
     }
 }
 
@@ -134,7 +136,7 @@ fn no_remedy_ends_a_schedule_unnoticed() {
         let [problem] = &of_apps(&[app("ready", &json!({"job": job}))])[..] else {
             panic!("{job}")
         };
-        assert!(problem.remedy.contains("`raptor service start shop/db`"), "{problem}");
+        assert!(problem.remedy.to_string().contains("`raptor service start shop/db`"), "{problem}");
         assert_ne!(problem.command.as_deref(), Some("service stop shop/db"));
     }
 }
@@ -154,7 +156,7 @@ fn job_on_an_unreachable_member_is_a_consequence_of_the_outage() {
 fn silent_engine_is_named_once_and_before_its_services() {
     let changes = json!({
         "ready": 0, "note": "Docker is not responding on c", "tasks": [task("unknown")],
-        "engine_problems": [crate::services::member_report::RuntimeProblem::Hangs.to_engine_problem(&"c".parse().unwrap())],
+        "engine_problems": [MemberCondition::EngineFails(&RuntimeProblem::Hangs).on(&"c".parse().unwrap())],
     });
     let shop = app("degraded", &changes);
     let problems = of_apps(&[AppStatus { app: "blog".to_owned(), ..shop.clone() }, shop]);
@@ -163,7 +165,7 @@ fn silent_engine_is_named_once_and_before_its_services() {
         problems[0].message,
         "the state of blog/db is unknown: Docker is not responding on c: it hangs"
     );
-    assert_eq!(problems[0].remedy, "restart it there");
+    assert_eq!(problems[0].remedy.to_string(), "restart it there");
     assert_eq!(kinds(&problems[0].consequences), ["Problem Service"; 2]);
     assert_eq!(
         problems[0].consequences[1].message,
@@ -173,8 +175,7 @@ fn silent_engine_is_named_once_and_before_its_services() {
 
 #[test]
 fn warning_of_an_engine_is_left_out_if_a_service_has_that_problem() {
-    let engine = crate::services::member_report::RuntimeProblem::Hangs
-        .to_engine_problem(&"c".parse().unwrap());
+    let engine = MemberCondition::EngineFails(&RuntimeProblem::Hangs).on(&"c".parse().unwrap());
     let problems = vec![engine.clone().into_warning()];
     let blog = AppStatus { app: "blog".to_owned(), problems, ..app("ready", &json!({})) };
     assert_eq!(kinds(&of_apps(std::slice::from_ref(&blog))), ["Warning Engine"]);
@@ -185,8 +186,7 @@ fn warning_of_an_engine_is_left_out_if_a_service_has_that_problem() {
 
 #[test]
 fn service_behind_a_hung_engine_is_down_only_if_no_container_was_running() {
-    let engine = crate::services::member_report::RuntimeProblem::Hangs
-        .to_engine_problem(&"c".parse().unwrap());
+    let engine = MemberCondition::EngineFails(&RuntimeProblem::Hangs).on(&"c".parse().unwrap());
     let started_at = json!("2026-11-21T07:30:00Z");
 
     for (state, started_at, expected) in [
@@ -246,10 +246,13 @@ fn two_dead_machines_are_one_problem_with_the_worst_consequence_first() {
         ["Problem Service", "Problem Service", "Problem Fleet", "Problem Volume"]
     );
 
-    assert!(outage.remedy.starts_with("bring b and c back"), "{outage}");
-    assert!(outage.remedy.ends_with("; `raptor volume recover shop_db` helps"), "{outage}");
-    assert!(outage.remedy.contains("may still accept writes"), "{outage}");
-    assert!(!outage.remedy.contains("prune"), "{outage}");
+    assert!(outage.remedy.to_string().starts_with("bring b and c back"), "{outage}");
+    assert!(
+        outage.remedy.to_string().ends_with("; `raptor volume recover shop_db` helps"),
+        "{outage}"
+    );
+    assert!(outage.remedy.to_string().contains("may still accept writes"), "{outage}");
+    assert!(!outage.remedy.to_string().contains("prune"), "{outage}");
     assert_eq!(outage.command.as_deref(), Some("volume recover shop_db"));
 }
 
@@ -264,7 +267,7 @@ fn newer_backup_replaces_the_remedy_that_would_lose_more_writes() {
     );
     let backup = Problem::new(Reason::BackupIsNewer, [volume], "", "use the backup").into_warning();
 
-    let remedy = problems_in_an_outage(vec![orphan, backup], &[]).remove(0).remedy;
+    let remedy = problems_in_an_outage(vec![orphan, backup], &[]).remove(0).remedy.to_string();
     assert!(remedy.ends_with("; use the backup") && !remedy.contains("empty"), "{remedy}");
 }
 
@@ -279,7 +282,7 @@ fn unrelated_problem_is_not_blamed_on_an_outage() {
 
     let problems = problems_in_an_outage(Vec::new(), &[blog]);
     assert_eq!(kinds(&problems), ["Problem Member", "Problem Service"]);
-    assert_eq!(problems[0].remedy, "prune");
+    assert_eq!(problems[0].remedy.to_string(), "prune");
     assert!(problems[1].message.starts_with("blog/db is down"), "{problems:?}");
 }
 

@@ -4,10 +4,10 @@
 //! of a network partition, and a merge must not delete data. Instead, `status` names the volumes
 //! until the user repeats the command.
 
-use raptor_model::shell::quote_for_hint;
 use raptor_model::volume_history::PendingDeletion;
-use raptor_model::{AppRecords, Name, NodeId, Problem, Reason, Subject};
+use raptor_model::{AppRecords, Name, NodeId, Problem};
 
+use crate::problems::apps::AppCondition;
 use crate::services::volumes::volumes_of;
 
 /// Returns the volumes of the removed `app` that remain to be deleted. `apps` must include the
@@ -40,36 +40,15 @@ pub fn deletion_problems(
 ) -> Vec<Problem> {
     let mut problems = Vec::new();
     for app in apps.keys() {
-        let mut places = Vec::new();
+        let mut volumes = Vec::new();
         for deletion in pending_deletions(apps, app) {
-            if let Some(member) = name_of(deletion.node) {
-                places.push(format!("{} on {member}", deletion.name));
-            }
+            volumes.extend(name_of(deletion.node).map(|member| (deletion.name.clone(), member)));
         }
-        if places.is_empty() {
-            continue;
+        if !volumes.is_empty() {
+            problems.push(AppCondition::DeletionPending { volumes: &volumes }.of(app));
         }
-
-        // This is only a warning, because the command may still be running.
-        let message =
-            format!("{app} is removed, but its volumes are not deleted yet: {}", places.join(", "));
-        let problem = Problem::new(
-            Reason::DeletionPending,
-            [Subject::app(app)],
-            message,
-            deletion_remedy(app),
-        );
-        problems.push(problem.into_warning());
     }
     problems
-}
-
-/// Tells the user how to complete or cancel the pending deletions of `app`.
-pub fn deletion_remedy(app: &str) -> String {
-    let app = quote_for_hint(app);
-    format!(
-        "run `raptor service rm {app} --volumes` to delete them, or `raptor service rm {app}` to keep them"
-    )
 }
 
 #[cfg(test)]

@@ -7,13 +7,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::{RepositoryId, Snapshot, SnapshotKind};
 use raptor_model::volume_history::{DataOrigin, Generation, VolumeHistory};
-use raptor_model::{
-    AppRecord, AppRecords, DataKey, Name, NodeId, Problem, Reason, Subject, Timestamp,
-};
+use raptor_model::{AppRecord, AppRecords, DataKey, Name, NodeId, Problem, Subject, Timestamp};
 
+use crate::problems::volumes::VolumeCondition;
 use crate::services::replication::volume_groups;
 use crate::services::volumes::{
     AppVolume, app_data_locations, data_name, histories_of, volumes_of,
@@ -231,35 +229,25 @@ pub fn leftover_problems(
         }
 
         let Some(member) = find_member(leftover.generation.owner) else { continue };
-        let volume = quote_for_hint(&leftover.name);
-        let node = &member.name;
-        let subjects = [Subject::volume(&leftover.name), Subject::member(node)];
+        let volume = &leftover.name;
+        let subjects = [Subject::volume(volume), Subject::member(&member.name)];
 
         let problem = if member.is_reachable {
-            let message = format!(
-                "{volume}: the old volume on {node} may have writes that the current data lacks"
-            );
-            let delete =
-                format!("run `raptor volume rm {volume} --node {node}` to discard those writes");
-            let remedy = if leftover.current_replicated_volume().is_some() {
-                format!("wait until {node} has compared them and saved them as a fork")
-            } else {
-                format!("copy what you need from the path that `raptor volume ls` shows; {delete}")
-            };
-            Problem::new(Reason::OldVolumeHasWrites, subjects, message, remedy)
+            let will_be_compared = leftover.current_replicated_volume().is_some();
+            VolumeCondition::OldVolumeHasWrites { volume, member: &member.name, will_be_compared }
+                .about(subjects)
         } else {
             let was_moved = with_successors(leftover.history, leftover.generation).len() > 1;
-            let message = match leftover.recovered_until() {
-                Some(time) if !was_moved => format!(
-                    "{volume}: recovered with the copy from {}. Later writes are only on {node}",
-                    time.format_time_of_day(now)
-                ),
-                _ => format!("{volume}: {node} may have writes that the current data lacks"),
-            };
-            let remedy = format!(
-                "bring {node} back to keep those writes; run `raptor evict {node} --force` to discard them"
-            );
-            Problem::new(Reason::OldVolumeHasWrites, subjects, message, remedy).into_warning()
+            let time = leftover
+                .recovered_until()
+                .filter(|_| !was_moved)
+                .map(|time| time.format_time_of_day(now));
+            VolumeCondition::FormerOwnerMayHaveWrites {
+                volume,
+                member: &member.name,
+                recovered_from: time.as_deref(),
+            }
+            .about(subjects)
         };
 
         // Each path of a project directory has its own history.
@@ -291,17 +279,8 @@ pub fn lost_fork_problems(
     let mut problems = Vec::new();
     for (owner, name) in old_volumes {
         let Some(node) = name_of(owner) else { continue };
-        let volume = quote_for_hint(&name);
-        let message = format!(
-            "{volume}: a fork was on a member that has been removed, so its writes may be only in the old \
-             volume on {node}"
-        );
-        let remedy = format!(
-            "copy what you need from the path that `raptor volume ls` shows; run `raptor volume rm \
-             {volume} --node {node}` to discard those writes"
-        );
         let subjects = [Subject::volume(&name), Subject::member(&node)];
-        problems.push(Problem::new(Reason::ForkLost, subjects, message, remedy).into_warning());
+        problems.push(VolumeCondition::ForkLost { volume: &name, member: &node }.about(subjects));
     }
     problems
 }
@@ -314,28 +293,6 @@ pub fn is_fork_restored(app: &str, record: &AppRecord, fork: &Snapshot) -> bool 
             record.owners.keys().filter(|key| data_name(app, key) == *volume).collect();
         !keys.is_empty() && keys.iter().all(|key| record.data.continues_fork(key, &fork.name))
     })
-}
-
-/// Explains how to unpack the fork `name` and then delete it. The commands name `volume`, which is
-/// one of the fork's `volumes`.
-pub fn unpacking_remedy<'a>(
-    name: &str,
-    volume: &str,
-    volumes: impl IntoIterator<Item = &'a String>,
-) -> String {
-    let unpack = format!("`raptor volume restore {volume} --at {name} --as NEW`");
-    let forget = format!("`raptor volume forget {volume} {name}`");
-    let others: Vec<&str> =
-        volumes.into_iter().map(String::as_str).filter(|other| *other != volume).collect();
-    if others.is_empty() {
-        return format!("run {unpack} to unpack them, or {forget} to delete them");
-    }
-
-    format!(
-        "{unpack} unpacks only {volume}, so repeat it with another name for {}. Then run {forget} to delete the fork of all \
-         these volumes",
-        others.join(", ")
-    )
 }
 
 /// For each volume and epoch, when the newest snapshot that has been turned into a fork was taken

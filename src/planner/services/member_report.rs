@@ -8,8 +8,7 @@ use raptor_model::gateway::ListenerReport;
 use raptor_model::service::PortProtocol;
 use raptor_model::snapshot::MemberReplicationReport;
 use raptor_model::{
-    ErrorWithAdvice, Fingerprint, Name, Problem, Reason, Revision, SchedulingStamp, Subject,
-    TaskId, UnnamedVolume,
+    ErrorWithAdvice, Fingerprint, Name, Revision, SchedulingStamp, TaskId, UnnamedVolume,
 };
 use serde::{Deserialize, Serialize};
 
@@ -102,20 +101,6 @@ pub enum RuntimeProblem {
     #[error("{0}")]
     #[serde(untagged)]
     Failed(ErrorWithAdvice),
-}
-
-impl RuntimeProblem {
-    /// Returns the cluster problem which says that the Docker engine on `member` fails in this way.
-    pub fn to_engine_problem(&self, member: &Name) -> Problem {
-        let (cause, remedy) = match self {
-            Self::Hangs => ("it hangs", "restart it there"),
-            Self::Failed(ErrorWithAdvice { cause, remedy }) => {
-                (cause.as_str(), remedy.as_deref().unwrap_or("restart it"))
-            }
-        };
-        let message = format!("Docker is not responding on {member}: {cause}");
-        Problem::new(Reason::EngineUnreachable, [Subject::member(member)], message, remedy)
-    }
 }
 
 /// One task in a [`MemberReport`], with the details that the coordinator needs for planning.

@@ -407,6 +407,9 @@ pub struct TaskReport {
     /// True if the kernel has recently killed the task's process for lack of memory.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_out_of_memory: bool,
+    /// Whether the task could not be started because a disk of its member is full.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_disk_full: bool,
     /// True during the task's first start, until the `start_period` of its health check is over.
     /// The coordinator sets this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

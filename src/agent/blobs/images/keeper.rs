@@ -12,6 +12,7 @@ use raptor_machines::config::AcceptConfig;
 use raptor_model::display::format_bytes;
 use raptor_model::service::PullPolicy;
 use raptor_model::{AppRecords, AppSpec, ImageReference, NodeId, Purpose};
+use raptor_planner::problems::faults::Fault;
 use raptor_sys::docker::DockerError;
 use tokio::time::Instant;
 
@@ -20,7 +21,7 @@ use crate::blobs::images::{Images, LOW_SPACE_BYTES, leaves_reserve, needed_image
 use crate::cluster::Cluster;
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
 use crate::cluster::facts::Fact;
-use crate::cluster::faults::{Fault, Subsystem};
+use crate::cluster::faults::Subsystem;
 use crate::cluster::view::ClusterView;
 use crate::host::disk_space::free_and_total_bytes;
 

@@ -1,4 +1,6 @@
-use raptor_model::{FACTS_SIZE_MAX, Problem, Reason, Role, Subject, SubjectKind};
+use raptor_model::gateway::ListenerError;
+use raptor_model::{FACTS_SIZE_MAX, Problem, Reason, Role, Subject, SubjectKind, Timestamp};
+use raptor_planner::problems::faults::{BanFault, Disk};
 use raptor_planner::workers::WORKER_MARK;
 
 use super::*;
@@ -49,7 +51,7 @@ fn faults_with_text(text: &str) -> Vec<Fault> {
 fn advice_of_a_worker_does_not_pass_for_that_of_raptor() {
     for fault in faults_with_text(ADVICE) {
         let problem = describe(&fault, Role::Worker);
-        for text in [&problem.message, &problem.remedy] {
+        for text in [&problem.message, &problem.remedy.to_string()] {
             let unmarked = text.split(WORKER_MARK).next().unwrap();
             assert!(!unmarked.contains("evil"), "{problem}");
         }
@@ -61,7 +63,7 @@ fn advice_of_a_worker_does_not_pass_for_that_of_raptor() {
 fn cause_never_becomes_the_remedy() {
     let fault = Fault::DnsRedirectFailed { cause: ADVICE.to_owned() };
     for role in [Role::Full, Role::Worker] {
-        assert_eq!(describe(&fault, role).remedy, "restart the agent");
+        assert_eq!(describe(&fault, role).remedy.to_string(), "restart the agent");
     }
 }
 
@@ -90,7 +92,7 @@ fn only_bans_that_nobody_expects_to_be_enforced_are_a_warning() {
 
     let refused = describe(&Fault::Bans(BanFault::Forbidden), Role::Full);
     assert!(!refused.is_warning());
-    assert_eq!(refused.remedy, "run the agent as root, with NET_ADMIN");
+    assert_eq!(refused.remedy.to_string(), "run the agent as root, with NET_ADMIN");
 }
 
 #[test]

@@ -13,6 +13,7 @@ use raptor_model::NodeId;
 use raptor_model::certificate::private_key_secret_name;
 use raptor_model::gateway::{GatewayTls, ListenerReport, PrivateKeyPem, TlsCertificate};
 use raptor_model::timeouts::GATEWAY_START_TIMEOUT;
+use raptor_planner::problems::faults::Fault;
 use raptor_store::secrets::Vault;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::retry::Retryable as _;
@@ -21,7 +22,6 @@ use tokio::time::timeout;
 
 use crate::cluster::Cluster;
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
-use crate::cluster::faults::Fault;
 use crate::cluster::view::{ClusterView, send_if_changed};
 use crate::ingress::certificates::acme::thumbprint;
 use crate::ingress::certificates::last_valid::{self, LastValid};

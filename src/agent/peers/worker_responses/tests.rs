@@ -10,6 +10,7 @@ use raptor_api::{ApiClient, ExportImage, MetricKind, Transport};
 use raptor_model::identity::testing::key;
 use raptor_model::snapshot::RepositoryId;
 use raptor_model::{MemberAttributes, Role};
+use raptor_planner::problems::members::MemberCondition;
 use raptor_planner::services::TaskState;
 use raptor_planner::services::restore::RestoreMode;
 use raptor_planner::workers::{Grant, WORKER_MARK};
@@ -120,8 +121,12 @@ async fn report_of_a_worker_describes_only_that_worker() {
     assert_eq!(report.copies, MemberReport::default().copies);
     assert_eq!(report.listeners.len(), 1);
     assert!(report.gateway_problem.unwrap().starts_with(WORKER_MARK));
-    let engine = report.docker_problem.unwrap().to_engine_problem(&"vps".parse().unwrap());
-    assert_eq!((engine.remedy, engine.command), (format!("{WORKER_MARK}run reboot"), None));
+    let engine =
+        MemberCondition::EngineFails(&report.docker_problem.unwrap()).on(&"vps".parse().unwrap());
+    assert_eq!(
+        (engine.remedy.to_string(), engine.command),
+        (format!("{WORKER_MARK}run reboot"), None)
+    );
 
     let [task] = &report.tasks[..] else { panic!("{:?}", report.tasks) };
     let TaskState::Ready { lasted } = task.condition else { panic!("{task:?}") };

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use futures_util::FutureExt as _;
 use raptor_model::gateway::Ownership;
 use raptor_model::{AppSpec, ServiceSpec, TaskId, TaskPhase};
 use raptor_planner::services::{DrainState, TaskState, gateway_ownership};

@@ -38,7 +38,7 @@ function Tiles() {
 const consequenceRow = ({ message }) => html`<li>${prose(message)}</li>`;
 
 function Problem({ problem, tone }) {
-  const { message, remedy, command, consequences = [] } = problem;
+  const { message, steps, command, consequences = [] } = problem;
   const volumes = [problem, ...consequences].map(volumeToRecover).filter(Boolean);
   const button = (volume) => html`<${ActionButton} action=${{ ...recover(volume), label: `Recover ${volume}` }} />`;
   return html`
@@ -47,7 +47,7 @@ function Problem({ problem, tone }) {
       <div>
         <p class="message">${prose(message)}</p>
         ${consequences.length > 0 && html`<ul class="consequences">${consequences.map(consequenceRow)}</ul>`}
-        <p class="muted">${prose(sentence(remedy))}</p>
+        ${steps.map((step) => html`<p class="muted">${prose(sentence(step))}</p>`)}
         ${command && html`<${Command} words=${command} />`}
         ${volumes.length > 0 && html`<div class="buttons">${volumes.map(button)}</div>`}
       </div>

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use raptor_api::{AgentStatus, MeshView};
 use raptor_machines::config::Config;
 use raptor_model::{
-    ClusterRecords, Problem, ProblemKind, Purpose, Reason, SshDestination, Subject, Timestamp,
+    ClusterRecords, Problem, ProblemKind, Purpose, Reason, SshDestination, Timestamp,
 };
-use raptor_planner::workers::{mark_worker_advice, mark_worker_text};
+use raptor_planner::problems::members::distrust;
 use raptor_sys::engine_profile::{EngineProfile, UnsupportedEngine};
 use serde_json::Value;
 
@@ -146,13 +146,7 @@ impl MachineEvidence {
                 |known: &Problem| known.reason == problem.reason && known.is_about_member(name);
             problem.is_about_member(name) && !shared.iter().any(is_same)
         };
-        let marked = |problem: &Problem| {
-            let message = mark_worker_text(&problem.message);
-            let remedy = mark_worker_advice(&problem.remedy);
-            Problem::new(problem.reason, [Subject::member(name)], message, remedy)
-                .into_warning_if(problem.is_warning())
-        };
-        reported.filter(is_new).map(marked).collect()
+        reported.filter(is_new).map(|problem| distrust(problem, name)).collect()
     }
 
     /// Returns the SSH destination at the member's current address, if its login names an IP

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use raptor_model::RELEASE_VERSION;
-use raptor_model::display::format_duration;
 use raptor_model::shell::quote_for_hint;
+use raptor_model::{Problem, RELEASE_VERSION};
+use raptor_planner::problems::hosts::{HostCondition, LoginRepair};
 
 use crate::connect::agent::error::SshdFault;
 use crate::doctor::diagnosis::evidence::MachineEvidence;
-use crate::doctor::diagnosis::{Check, Checker, Verdict};
+use crate::doctor::diagnosis::{Check, Checker};
 
 /// A clock that differs by more than this many seconds causes a warning.
 const CLOCK_WARNING_S: u64 = 10;
@@ -30,30 +30,34 @@ impl<'a> Checker<'a> {
             Some(Err(cause)) => cause,
         };
 
+        let raptor = &self.cluster.raptor;
         let start = self.remote_command(
             machine,
             "service ssh start || systemctl start sshd || service sshd start",
         );
-        let record = format!("{} doctor {name} --record-host-keys", self.cluster.raptor);
-        let result = if is_alive { Verdict::Warning } else { Verdict::Problem };
-        let message = format!("this computer cannot log in to {name}: {}", cause.message);
-        let raptor = &self.cluster.raptor;
-        let finding = self.add(result, Check::Ssh, Some(machine), message);
-        if let Some(destination) = machine.new_destination() {
-            let address = &destination.host;
-            finding.message =
-                format!("{}; its agent reports the address {address}", finding.message);
-            let command = format!("{raptor} slave {}", quote_for_hint(destination.to_string()));
-            finding.command(command, "records that address, if the machine has moved");
-        } else if is_alive && cause.sshd_fault == Some(SshdFault::NotListening) {
-            finding.command(start, "starts its sshd");
-        } else if is_alive && cause.sshd_fault == Some(SshdFault::HostKeyChanged) {
-            finding.command(record, "asks its agent for the current host keys");
-        } else {
-            finding.remedy(
-                cause.hint.as_deref().unwrap_or("check that the machine and its sshd are running"),
-            );
-        }
+        let record = format!("{raptor} doctor {name} --record-host-keys");
+        let moved = machine.new_destination().map(|destination| {
+            (
+                destination.host.to_string(),
+                format!("{raptor} slave {}", quote_for_hint(destination.to_string())),
+            )
+        });
+
+        let repair = match (&moved, &cause.sshd_fault) {
+            (Some((address, fix)), _) => LoginRepair::RecordAddress { address, fix },
+            (None, Some(SshdFault::NotListening)) if is_alive => {
+                LoginRepair::StartSshd { fix: &start }
+            }
+            (None, Some(SshdFault::HostKeyChanged)) if is_alive => {
+                LoginRepair::RecordHostKeys { fix: &record }
+            }
+            _ => LoginRepair::Other { advice: cause.hint.as_deref() },
+        };
+        self.report(
+            Check::Ssh,
+            Some(machine),
+            HostCondition::LoginFails { cause: &cause.message, is_alive, repair },
+        );
     }
 
     /// Checks that the machine's agent runs and responds.
@@ -68,27 +72,27 @@ impl<'a> Checker<'a> {
             return self.not_checked(Check::Agent, machine);
         };
 
-        let message;
-        let command;
-        let effect;
+        let logs = &format!("{raptor} agent logs {name}");
         if let Ok(pid) = process.parse::<u32>() {
-            message = format!("the agent of {name} is running, but not responding");
-            command = self.remote_command(machine, &format!("kill -9 {pid}"));
-            effect = "kills the agent so that it restarts";
-        } else {
-            let error = machine.survey_section("last_line").filter(|line| !line.is_empty());
-            let error = error.map_or_default(|line| format!("; its log has: {line}"));
-            message = format!("the agent of {name} is not running{error}");
-            command = if machine.target.is_on_this_host() {
-                format!("{raptor} agent start")
-            } else {
-                self.remote_command(machine, "/usr/local/bin/raptor agent start")
-            };
-            effect = "starts it";
+            let fix = &self.remote_command(machine, &format!("kill -9 {pid}"));
+            return self.report(
+                Check::Agent,
+                Some(machine),
+                HostCondition::AgentHangs { fix, logs },
+            );
         }
 
-        let effect = format!("{effect}; `{raptor} agent logs {name}` may say why");
-        self.add(Verdict::Problem, Check::Agent, Some(machine), message).command(command, &effect);
+        let last_line = machine.survey_section("last_line").filter(|line| !line.is_empty());
+        let fix = &if machine.target.is_on_this_host() {
+            format!("{raptor} agent start")
+        } else {
+            self.remote_command(machine, "/usr/local/bin/raptor agent start")
+        };
+        self.report(
+            Check::Agent,
+            Some(machine),
+            HostCondition::AgentStopped { last_line, fix, logs },
+        );
     }
 
     /// Checks the free space of a machine whose agent is down. A running agent watches its own
@@ -98,29 +102,21 @@ impl<'a> Checker<'a> {
         match row.and_then(|row| row.split_whitespace().nth(3)?.parse::<u64>().ok()) {
             _ if machine.agent.is_some() => self.ok(Check::Disk, machine),
             Some(MIN_FREE_KIB..) => self.ok(Check::Disk, machine),
-            Some(_) => {
-                let message = format!("the disk of {} is full (raptor's home)", machine.name());
-                self.report_full_disk(Verdict::Problem, machine, &message);
-            }
+            Some(_) => self.report_full_disk(machine, None),
             None => self.not_checked(Check::Disk, machine),
         }
     }
 
-    /// Reports a full disk. The suggested command only lists large files, because only the operator
-    /// knows what may be deleted.
+    /// Reports a full disk, of which the machine's agent may have `reported` already.
     pub(super) fn report_full_disk(
         &mut self,
-        result: Verdict,
         machine: &MachineEvidence,
-        message: &str,
+        reported: Option<&Problem>,
     ) {
         let script =
             "du -axk / /var/lib/raptor /var/lib/docker 2>/dev/null | sort -nu | tail -n 20";
-        let command = self.remote_command(machine, script);
-        self.add(result, Check::Disk, Some(machine), message).command(
-            command,
-            "lists the largest files and directories; delete what you do not need",
-        );
+        let listing = &self.remote_command(machine, script);
+        self.report(Check::Disk, Some(machine), HostCondition::DiskFull { reported, listing });
     }
 
     /// Checks the machine's clock. If all machines agree with each other, blames the clock of this
@@ -136,26 +132,23 @@ impl<'a> Checker<'a> {
         if offsets.len() > 1
             && offsets.iter().all(|other| other.abs_diff(offset) <= CLOCK_WARNING_S)
         {
-            let message = "the clock of this computer differs from those of all members";
-            self.add(Verdict::Warning, Check::Clock, None, message)
-                .remedy("turn on time synchronisation; on Linux, run `timedatectl set-ntp true`");
-            return;
+            return self.report(Check::Clock, None, HostCondition::OwnClockDiffers);
         }
 
-        let difference = format_duration(Duration::from_secs(offset.unsigned_abs()));
-        let direction = if offset > 0 { "ahead of" } else { "behind" };
-        let message =
-            format!("the clock of {} is {difference} {direction} this computer's", machine.name());
-        let (script, effect) = if machine.survey_section("systemd") == Some("yes") {
-            ("timedatectl set-ntp true".to_owned(), "keeps it synchronised")
+        let is_lasting = machine.survey_section("systemd") == Some("yes");
+        let script = if is_lasting {
+            "timedatectl set-ntp true".to_owned()
         } else {
-            let script = format!("date -s @$(($(date +%s) - ({offset})))");
-            (script, "corrects it (run it only once); chrony keeps it synchronised")
+            format!("date -s @$(($(date +%s) - ({offset})))")
         };
-        let is_far = offset.unsigned_abs() > CLOCK_PROBLEM_S;
-        let result = if is_far { Verdict::Problem } else { Verdict::Warning };
-        let command = self.remote_command(machine, &script);
-        self.add(result, Check::Clock, Some(machine), message).command(command, effect);
+        let condition = HostCondition::ClockDiffers {
+            offset: Duration::from_secs(offset.unsigned_abs()),
+            is_ahead: offset > 0,
+            is_far: offset.unsigned_abs() > CLOCK_PROBLEM_S,
+            fix: &self.remote_command(machine, &script),
+            is_lasting,
+        };
+        self.report(Check::Clock, Some(machine), condition);
     }
 
     /// Checks the container engine. A failure is only a warning, because [`Self::check_status`]
@@ -165,20 +158,21 @@ impl<'a> Checker<'a> {
             return self.not_checked(Check::Docker, machine);
         };
         if let Some(error) = output.strip_prefix("failed:").map(str::trim) {
-            let error = if error.is_empty() { "it hangs" } else { error };
-            let message = format!("Docker is not responding on {}: {error}", machine.name());
+            let cause = if error.is_empty() { "it hangs" } else { error };
             let has_systemd = machine.survey_section("systemd") == Some("yes");
             let script = if has_systemd {
                 "systemctl restart docker"
             } else {
                 "service docker stop; service docker start"
             };
-            let command = self.remote_command(machine, script);
-            self.add(Verdict::Warning, Check::Docker, Some(machine), message)
-                .command(command, "restarts it");
+            let fix = &self.remote_command(machine, script);
+            self.report(Check::Docker, Some(machine), HostCondition::EngineFails { cause, fix });
         } else if let Some(reason) = machine.unsupported_engine() {
-            let message = format!("containers cannot run on {}: {reason}", machine.name());
-            self.add(Verdict::Warning, Check::Docker, Some(machine), message).remedy(reason.hint());
+            let condition = HostCondition::EngineUnsupported {
+                cause: &reason.to_string(),
+                advice: &reason.hint(),
+            };
+            self.report(Check::Docker, Some(machine), condition);
         } else if !output.is_empty() {
             self.ok(Check::Docker, machine);
         }
@@ -192,14 +186,11 @@ impl<'a> Checker<'a> {
             None => self.not_checked(Check::Version, machine),
             Some(build) if build == RELEASE_VERSION => self.ok(Check::Version, machine),
             Some(build) => {
-                let message = format!(
-                    "{} runs raptor {build}, and this computer {RELEASE_VERSION}",
-                    machine.name()
-                );
-                let command = format!("{} upgrade", self.cluster.raptor);
-                self.add(Verdict::Warning, Check::Version, Some(machine), message).command(
-                    command,
-                    "brings all members to the same version; if this computer's is older, update it",
+                let fix = &format!("{} upgrade", self.cluster.raptor);
+                self.report(
+                    Check::Version,
+                    Some(machine),
+                    HostCondition::VersionDiffers { build, fix },
                 );
             }
         }
@@ -216,17 +207,15 @@ impl<'a> Checker<'a> {
         });
         let twins: Vec<&str> = twins.map(MachineEvidence::name).collect();
         if !twins.is_empty() {
-            let message = format!(
-                "{name} has the same SSH host key as {}, so either can impersonate the other",
-                twins.join(", ")
-            );
             let script = "rm /etc/ssh/ssh_host_*_key* && ssh-keygen -A && \
                           { service ssh reload || systemctl reload sshd || service sshd reload; }";
             let renew = self.remote_command(machine, script);
-            let raptor = &self.cluster.raptor;
-            self.add(Verdict::Warning, Check::HostKeys, Some(machine), message).command(
-                format!("{renew} && {raptor} doctor {name} --record-host-keys"),
-                "gives it keys of its own",
+            let fix =
+                &format!("{renew} && {} doctor {name} --record-host-keys", self.cluster.raptor);
+            self.report(
+                Check::HostKeys,
+                Some(machine),
+                HostCondition::HostKeyShared { twins: &twins, fix },
             );
         } else if !own.is_empty() {
             self.ok(Check::HostKeys, machine);

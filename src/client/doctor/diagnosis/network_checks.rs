@@ -6,6 +6,7 @@ use std::time::Duration;
 use raptor_api::{AgentStatus, LinkView, MeshView};
 use raptor_mesh::RingTopology;
 use raptor_model::{LinkMode, NatKind};
+use raptor_planner::problems::hosts::{Blocked, HostCondition, MtuRepair};
 use raptor_planner::services::survey::HostFirewall;
 
 use crate::doctor::diagnosis::evidence::MachineEvidence;
@@ -35,18 +36,14 @@ impl<'a> Checker<'a> {
         let is_alone = |agent: &AgentStatus| agent.links.is_empty() && has_others;
         let is_unreachable_member = machine.target.member.is_some() && !machine.target.is_alive();
         if machine.agent.as_ref().is_some_and(|agent| is_unreachable_member || is_alone(agent)) {
-            let port = machine.port().map_or_default(|port| format!(" {port}"));
-            let message = format!(
-                "the agent of {name} is running, but cannot reach the other members over UDP"
-            );
-            self.add(Verdict::Problem, Check::Udp, Some(machine), message).remedy(format!(
-                "allow UDP port{port} in both directions, including in the provider's firewall and the \
-                 router; where that is not possible, `raptor net relay USER@MEMBER` on {name} carries the \
-                 mesh through SSH. An agent that has just started or resumed needs a few seconds to connect"
-            ));
+            self.report(Check::Udp, Some(machine), HostCondition::NoUdp { port: machine.port() });
             self.check_firewall(Verdict::Problem, machine);
             for check in [Check::Nat, Check::Mtu] {
-                self.add(Verdict::NotChecked, check, Some(machine), "it has no link to measure");
+                self.report(
+                    check,
+                    Some(machine),
+                    HostCondition::NotChecked { why: "it has no link to measure" },
+                );
             }
             return;
         }
@@ -59,7 +56,11 @@ impl<'a> Checker<'a> {
             }
             Some(_) => {
                 for check in checks {
-                    self.add(Verdict::NotChecked, check, Some(machine), "no other agent runs");
+                    self.report(
+                        check,
+                        Some(machine),
+                        HostCondition::NotChecked { why: "no other agent runs" },
+                    );
                 }
             }
             None => checks.into_iter().for_each(|check| self.not_checked(check, machine)),
@@ -76,9 +77,7 @@ impl<'a> Checker<'a> {
         let Some(fix) = firewall::find_blocking_port(listing, port) else {
             return self.ok(Check::Firewall, machine);
         };
-        let message =
-            format!("{} on {} seems to block UDP port {port}", fix.firewall, machine.name());
-        self.report_firewall(result, machine, message, &fix);
+        self.report_firewall(result, machine, Blocked::Port(port), &fix);
     }
 
     /// Reports a firewall that blocks traffic, with the command that opens it.
@@ -86,14 +85,16 @@ impl<'a> Checker<'a> {
         &mut self,
         result: Verdict,
         machine: &MachineEvidence,
-        message: String,
+        blocked: Blocked<'_>,
         fix: &FirewallFix,
     ) {
-        let is_persistent = ["ufw", "firewalld"].contains(&fix.firewall);
-        let effect =
-            if is_persistent { "opens it" } else { "opens it; add that to the saved rules too" };
-        let command = self.remote_command(machine, &fix.command);
-        self.add(result, Check::Firewall, Some(machine), message).command(command, effect);
+        let condition = HostCondition::FirewallBlocks {
+            firewall: fix.firewall,
+            blocked,
+            fix: &self.remote_command(machine, &fix.command),
+            is_warning: result == Verdict::Warning,
+        };
+        self.report(Check::Firewall, Some(machine), condition);
     }
 
     /// Checks that the member has a direct link to each of its neighbours in the mesh's ring
@@ -126,24 +127,22 @@ impl<'a> Checker<'a> {
         let (behind_nat, blocked): (Vec<&MeshView>, Vec<&MeshView>) =
             missing.partition(|other| is_behind_nat(mesh) && is_behind_nat(other));
 
-        let detour = |others: &[&MeshView]| {
-            let names: Vec<&str> = others.iter().map(|view| view.node.as_str()).collect();
-            format!("{} reaches {} only through other members", mesh.node, names.join(", "))
-        };
-        let port = machine.port().map_or_default(|port| format!(" {port}"));
+        let port = machine.port();
         if !behind_nat.is_empty() {
-            let message = format!("{}, because NAT is on both sides", detour(&behind_nat));
-            let command = format!("{} config set mesh.port_mapping true", self.cluster.raptor);
-            let effect = format!(
-                "asks the routers to forward the port, once the agents have restarted; or forward UDP \
-                 port{port} there yourself"
+            let others: Vec<&str> = behind_nat.iter().map(|view| view.node.as_str()).collect();
+            let fix = &format!("{} config set mesh.port_mapping true", self.cluster.raptor);
+            self.report(
+                Check::Nat,
+                Some(machine),
+                HostCondition::NatOnBothSides { others: &others, port, fix },
             );
-            self.add(Verdict::Warning, Check::Nat, Some(machine), message)
-                .command(command, &effect);
         }
         if !blocked.is_empty() {
-            self.add(Verdict::Warning, Check::Udp, Some(machine), detour(&blocked)).remedy(
-                format!("allow UDP port{port} between them, if they should connect directly"),
+            let others: Vec<&str> = blocked.iter().map(|view| view.node.as_str()).collect();
+            self.report(
+                Check::Udp,
+                Some(machine),
+                HostCondition::NoDirectLink { others: &others, port },
             );
             self.check_firewall(Verdict::Warning, machine);
         }
@@ -189,7 +188,11 @@ impl<'a> Checker<'a> {
             }
 
             if self.cluster.now.since(link.since) < MTU_SEARCH_TIME {
-                self.add(Verdict::NotChecked, Check::Mtu, Some(machine), "a link is too new");
+                self.report(
+                    Check::Mtu,
+                    Some(machine),
+                    HostCondition::NotChecked { why: "a link is too new" },
+                );
             } else {
                 names.push(*other);
                 least = least.min(link.mtu);
@@ -199,34 +202,30 @@ impl<'a> Checker<'a> {
             return;
         }
 
-        let name = machine.name();
-        let others = names.join(", ");
-        let message =
-            format!("only packets of up to {least} bytes pass between {name} and {others}");
         let set_mtu = |device: &str, mtu| {
             self.remote_command(machine, &format!("ip link set dev {device} mtu {mtu}"))
         };
-
-        if let Some((device, _)) = machine.devices().find(|(_, mtu)| *mtu < MIN_MTU) {
-            let command = set_mtu(device, 1_500);
-            let effect =
-                "raises its MTU, if its network allows that; the mesh notices it within 10 minutes";
-            self.add(Verdict::Warning, Check::Mtu, Some(machine), message).command(command, effect);
+        let fix;
+        let repair = if let Some((device, _)) = machine.devices().find(|(_, mtu)| *mtu < MIN_MTU) {
+            fix = set_mtu(device, 1_500);
+            MtuRepair::RaiseDevice { fix: &fix }
         } else if let Some((device, _)) = machine.devices().next()
             && least >= MIN_MTU
         {
-            let command = set_mtu(device, least);
-            let effect = "keeps other connections from hanging, until the next boot";
-            self.add(Verdict::Warning, Check::Mtu, Some(machine), message).command(command, effect);
+            fix = set_mtu(device, least);
+            MtuRepair::LowerDevice { fix: &fix }
         } else {
-            let remedy = "raise the MTU of the tunnel or router on that path; the mesh notices that within 10 minutes";
-            self.add(Verdict::Warning, Check::Mtu, Some(machine), message).remedy(remedy);
-        }
+            MtuRepair::OnPath
+        };
+        self.report(
+            Check::Mtu,
+            Some(machine),
+            HostCondition::MtuSmall { mtu: least, others: &names, repair },
+        );
     }
 
     /// Checks that the machine resolves its `.raptor` name and its own host name.
     pub(super) fn check_names(&mut self, machine: &MachineEvidence) {
-        let name = machine.name();
         let lacks_dns = |line: &str| line.starts_with("hosts:") && !line.contains("dns");
         let own_name = r#"echo "127.0.1.1 $(uname -n)" >>/etc/hosts"#;
         for section in ["mesh_name", "host_name"] {
@@ -234,24 +233,27 @@ impl<'a> Checker<'a> {
                 Some("") if machine.agent.is_some() => {}
                 Some("yes") => self.ok(Check::Names, machine),
                 Some("no") if section == "host_name" => {
-                    let message =
-                        format!("{name} cannot resolve its own host name, which delays sudo");
-                    let command = self.remote_command(machine, own_name);
-                    self.add(Verdict::Warning, Check::Names, Some(machine), message)
-                        .command(command, "adds it");
+                    let fix = &self.remote_command(machine, own_name);
+                    self.report(
+                        Check::Names,
+                        Some(machine),
+                        HostCondition::HostNameNotResolved { fix },
+                    );
                 }
                 Some("no") => {
-                    let message = format!("processes on {name} cannot resolve {name}.raptor");
-                    let command = self
-                        .remote_command(machine, "sed -i '/^hosts:/s/$/ dns/' /etc/nsswitch.conf");
-                    let finding = self.add(Verdict::Problem, Check::Names, Some(machine), message);
                     // Only nsswitch.conf needs a command, because the agent repairs resolv.conf by
                     // itself.
-                    if machine.survey_section("nsswitch").is_some_and(lacks_dns) {
-                        finding.command(command, "lets them use DNS");
-                    } else {
-                        finding.remedy("check `hosts:` in /etc/nsswitch.conf, and that its firewall allows `lo`");
-                    }
+                    let command = self
+                        .remote_command(machine, "sed -i '/^hosts:/s/$/ dns/' /etc/nsswitch.conf");
+                    let fix = machine
+                        .survey_section("nsswitch")
+                        .is_some_and(lacks_dns)
+                        .then_some(command.as_str());
+                    self.report(
+                        Check::Names,
+                        Some(machine),
+                        HostCondition::MeshNameNotResolved { fix },
+                    );
                 }
                 _ => self.not_checked(Check::Names, machine),
             }
@@ -262,9 +264,12 @@ impl<'a> Checker<'a> {
     /// operator may block this host on purpose.
     pub(super) fn check_ports(&mut self, machine: &MachineEvidence) {
         let name = machine.name();
-        if let Some(message) = machine.ports.warning(name) {
-            self.add(Verdict::Warning, Check::Firewall, Some(machine), message)
-                .remedy(port_check::UNREACHABLE_PORTS_HINT);
+        if let Some(description) = &machine.ports.warning(name) {
+            let condition = HostCondition::PortsUnreachable {
+                description,
+                advice: port_check::UNREACHABLE_PORTS_HINT,
+            };
+            self.report(Check::Firewall, Some(machine), condition);
         }
 
         let mut listings =
@@ -272,11 +277,7 @@ impl<'a> Checker<'a> {
         if machine.ports == PortCheck::NotTried
             && listings.any(|rules| HostFirewall::from_rules(rules).filters_input)
         {
-            let message = format!(
-                "{name} has a firewall, and its published ports cannot be tested from here"
-            );
-            self.add(Verdict::Warning, Check::Firewall, Some(machine), message)
-                .remedy("connect to them from another host");
+            self.report(Check::Firewall, Some(machine), HostCondition::PortsNotTested);
         }
     }
 }

@@ -235,7 +235,7 @@ fn status_of_a_worker_offers_no_command_and_blames_no_other_member() {
     let findings = diagnose(&cluster).findings;
     let [finding] = &findings[..] else { panic!("{findings:?}") };
     assert_eq!(finding.command, None);
-    assert!(finding.remedy.starts_with(WORKER_MARK), "{finding:?}");
+    assert!(finding.problem.remedy.to_string().starts_with(WORKER_MARK), "{finding:?}");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use Command::{Accept, Fail, Move, Recover, Remove, Rollback, Scale, Start, Stop};
 use raptor_model::volume_history::{DataOrigin, PendingDeletion};
-use raptor_model::{AttemptFailure, FieldChange, SecretKey, UnnamedVolume};
+use raptor_model::{AttemptFailure, ClusterRecords, FieldChange, SecretKey, UnnamedVolume};
 use raptor_store::document::testing::{self, at, key};
 use raptor_store::document::{Document, HiddenCommand, LostUpdate, Records};
 use raptor_store::secrets::AppKey;

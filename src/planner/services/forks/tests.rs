@@ -174,7 +174,10 @@ fn gap_is_reported_until_the_former_owner_has_checked_its_files() {
     let away = problems(&scenario, false).remove(0);
     assert!(away.message.ends_with("from 00:05:00 UTC. Later writes are only on a"), "{away}");
     let back = problems(&scenario, true).remove(0);
-    assert!(!back.is_warning() && back.remedy.contains("volume rm shop_db --node a"), "{back}");
+    assert!(
+        !back.is_warning() && back.remedy.to_string().contains("volume rm shop_db --node a"),
+        "{back}"
+    );
 
     assert_eq!(
         leftover_problems(
@@ -200,7 +203,7 @@ fn old_volume_is_reported_if_its_fork_was_removed_with_the_holder() {
     assert_eq!(problems(&scenario, 3), [], "the fork was forgotten");
 
     scenario.record.ownership.snapshot_holders.insert(node(3));
-    assert!(problems(&scenario, 3)[0].remedy.contains("volume rm shop_db --node a"));
+    assert!(problems(&scenario, 3)[0].remedy.to_string().contains("volume rm shop_db --node a"));
     assert_eq!(problems(&scenario, 4), []);
 }
 

@@ -6,9 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use raptor_model::display::abridged_list;
 use raptor_model::snapshot::{RepositoryReport, Snapshot, VolumeProtectionStatus};
 use raptor_model::volume_history::DataOrigin;
-use raptor_model::{AppRecord, AppRecords, NodeId, Problem, Reason, Subject};
+use raptor_model::{AppRecord, AppRecords, NodeId, Problem, Subject};
 
 use crate::host_groups::HostGroups;
+use crate::problems::volumes::VolumeCondition;
 use crate::services::replication::{
     MemberWithCopyReport, VolumeGroup, generations, is_of_present_data, latest_copy, volume_groups,
 };
@@ -76,12 +77,8 @@ pub fn assess_protection(
 
         if !uncopied.is_empty() && standbys.iter().any(|standby| report(standby).is_some()) {
             let volumes = abridged_list(&uncopied, NAMES_MAX);
-            let message = format!("{volumes}: no other host has the moved or recovered data yet");
-            let remedy = "keep the new owner running until its first snapshot has arrived";
             let subjects = uncopied.into_iter().map(Subject::volume);
-            warnings.push(
-                Problem::new(Reason::NewOwnerNotCopied, subjects, message, remedy).into_warning(),
-            );
+            warnings.push(VolumeCondition::NewOwnerNotCopied { volumes: &volumes }.about(subjects));
         }
 
         // A standby on the owner's host gets the warning below.
@@ -109,27 +106,14 @@ pub fn assess_protection(
 
 fn witness_beside_owner(group: &VolumeGroup) -> Problem {
     let volumes = abridged_list(group.volumes.iter().map(|volume| &volume.name), NAMES_MAX);
-    let message = format!(
-        "{volumes} cannot fail over if the owner's host fails, because the witness runs there too"
-    );
-    let remedy = "add a full member on a third host";
-    Problem::new(Reason::WitnessBesideOwner, subjects(group), message, remedy).into_warning()
+    VolumeCondition::WitnessBesideOwner { volumes: &volumes }.about(subjects(group))
 }
 
 fn too_few_standbys(group: &VolumeGroup, count: usize, had_standby: bool) -> Problem {
     let volumes = abridged_list(group.volumes.iter().map(|volume| &volume.name), NAMES_MAX);
-    let message = if count == 0 {
-        format!("{volumes}: there is no standby on another host")
-    } else {
-        format!(
-            "{volumes}: only {count} of {} standbys are on other hosts",
-            group.required_standbys()
-        )
-    };
-    let remedy = "add a full member on another host or bring one back, or lower `copies`";
-    let has_lost_protection = had_standby && count == 0;
-    Problem::new(Reason::TooFewStandbys, subjects(group), message, remedy)
-        .into_warning_if(!has_lost_protection)
+    let required = group.required_standbys();
+    VolumeCondition::TooFewStandbys { volumes: &volumes, count, required, had_standby }
+        .about(subjects(group))
 }
 
 fn subjects(group: &VolumeGroup) -> impl Iterator<Item = Subject> {

@@ -4,18 +4,17 @@ mod failover;
 
 use std::collections::BTreeMap;
 
-use raptor_model::display::{abridged_list, format_bytes, printable_prefix};
+use raptor_model::display::{abridged_list, printable_prefix};
 use raptor_model::snapshot::{
-    LONGER_PAUSE_REMEDY, MemberReplicationReport, OmissionReason, OwnerReplicationReport,
-    RepositoryReport, Snapshot, SnapshotKind, VolumeProtectionStatus,
+    MemberReplicationReport, OmissionReason, OwnerReplicationReport, RepositoryReport, Snapshot,
+    SnapshotKind, VolumeProtectionStatus,
 };
 use raptor_model::time::millis;
-use raptor_model::{
-    AppRecord, ErrorWithAdvice, Name, NodeId, Problem, Reason, Subject, SubjectKind, Timestamp,
-};
+use raptor_model::{AppRecord, Name, NodeId, Problem, Subject, SubjectKind, Timestamp};
 
 use self::failover::FailoverOutlook;
-use crate::services::forks::{has_leftover, is_fork_restored, unpacking_remedy};
+use crate::problems::volumes::{CopyAge, CopyObstacle, NamedSnapshot, Recovery, VolumeCondition};
+use crate::services::forks::{has_leftover, is_fork_restored};
 use crate::services::replication::{VolumeGroup, is_of_present_data, latest_copy, volume_groups};
 use crate::services::volumes::{AppVolume, project_volume_name, volumes_of};
 
@@ -24,9 +23,6 @@ const NAMES_MAX: usize = 3;
 
 /// The length at which a message cuts off an error text that another member has reported.
 const REASON_LENGTH_MAX: usize = 400;
-
-const RETRY_REMEDY: &str =
-    "raptor keeps retrying; to turn replication off, set `copies: 0` in the volume's `x-raptor`";
 
 /// A member with its latest report about snapshots, as an input to [`assess_replication`].
 #[derive(Debug, Clone)]
@@ -106,16 +102,9 @@ impl<'a> Assessment<'a> {
                 continue;
             }
 
-            let message = format!(
-                "{}: its member has left the cluster, and it is not replicated",
-                volume.name
-            );
-            let remedy = format!(
-                "run `raptor volume create {} --node NAME` to start with an empty volume",
-                volume.name
-            );
             let subjects = self.subjects([&volume], owner);
-            self.problems.push(Problem::new(Reason::OwnerUnreachable, subjects, message, remedy));
+            self.problems
+                .push(VolumeCondition::LostWithMember { volume: &volume.name }.about(subjects));
         }
     }
 
@@ -208,60 +197,21 @@ impl<'a> Assessment<'a> {
             let copy = copy.unwrap_or_else(|| "No reachable member has a copy".to_owned());
             let message = format!("{}: {state}. {copy}{failover}", names(volumes.iter().copied()));
             let subjects = self.subjects(volumes, group.owner);
-            let mut problem = self.recovery_problem(first, group.owner, subjects, message);
-            if fails_over {
-                // A manual recovery would not wait until the owner has stopped writing.
-                problem.remedy =
-                    format!("wait for the failover; if it does not happen, and {}", problem.remedy);
-                problem.command = None;
-            }
-            self.problems.push(problem);
+
+            let time = latest_copy(self.record, first, self.repositories())
+                .map(|(_, snapshot)| snapshot.current_at.format_time_of_day(self.now));
+            let standbys = self.unreachable_standbys(group.owner);
+            let condition = VolumeCondition::OwnerUnreachable {
+                description: &message,
+                volume: &first.name,
+                owner: self.members.get(&group.owner).map(|owner| owner.name),
+                recovery: time
+                    .as_deref()
+                    .map_or(Recovery::WithoutCopy(&standbys), Recovery::FromCopy),
+                fails_over,
+            };
+            self.problems.push(condition.about(subjects));
         }
-    }
-
-    /// Returns the problem of a volume whose owner is unreachable, with the remedy that loses the
-    /// fewest writes.
-    fn recovery_problem(
-        &self,
-        volume: &AppVolume,
-        owner: NodeId,
-        subjects: Vec<Subject>,
-        message: String,
-    ) -> Problem {
-        let name = &volume.name;
-        let mut condition = match self.members.get(&owner) {
-            Some(owner) => format!("if {} will not return, ", owner.name),
-            None => String::new(),
-        };
-
-        let Some((_, snapshot)) = latest_copy(self.record, volume, self.repositories()) else {
-            let standbys = self.record.ownership.standbys.get(&owner).into_iter().flatten();
-            let standbys = standbys.filter_map(|standby| self.members.get(standby));
-            let unreachable: Vec<&Name> = standbys
-                .filter(|standby| standby.unreachable_since.is_some())
-                .map(|standby| standby.name)
-                .collect();
-            if !unreachable.is_empty() {
-                let names = abridged_list(unreachable, NAMES_MAX);
-                condition = format!(
-                    "{condition}bring back {names}, which should have a copy of {name}; as a last resort, "
-                );
-            }
-
-            let remedy = format!(
-                "{condition}run `raptor volume create {name} --node NAME` to start with an empty volume, \
-                 or with the old files if that member has any"
-            );
-            return Problem::new(Reason::OwnerUnreachable, subjects, message, remedy);
-        };
-
-        let command = format!("volume recover {name}");
-        let remedy = format!(
-            "{condition}run `raptor {command}` to continue from the copy of {}, without the later writes",
-            snapshot.current_at.format_time_of_day(self.now)
-        );
-        Problem::new(Reason::OwnerUnreachable, subjects, message, remedy)
-            .with_suggested_command(&command)
     }
 
     fn describe_copy(&self, volume: &AppVolume) -> Option<String> {
@@ -270,6 +220,15 @@ impl<'a> Assessment<'a> {
         let time = snapshot.current_at.format_time_of_day(self.now);
         let kind = if snapshot.is_damaged { "damaged copy" } else { "copy" };
         Some(format!("{holder} has a {kind} from {time}"))
+    }
+
+    fn unreachable_standbys(&self, owner: NodeId) -> Vec<&Name> {
+        let standbys = self.record.ownership.standbys.get(&owner).into_iter().flatten();
+        let standbys = standbys.filter_map(|standby| self.members.get(standby));
+        standbys
+            .filter(|standby| standby.unreachable_since.is_some())
+            .map(|standby| standby.name)
+            .collect()
     }
 
     /// Records a problem if the copy on `standby` is late or replication to it fails. Returns
@@ -310,52 +269,40 @@ impl<'a> Assessment<'a> {
             latest_copy(self.record, volume, standby_repositories())
                 .is_some_and(|(_, snapshot)| snapshot.is_damaged)
         };
-        let failure = |cause: &str, remedy: &str| ErrorWithAdvice {
-            cause: cause.to_owned(),
-            remedy: Some(remedy.to_owned()),
-        };
-        let error = if self
+        let error = owner_report
+            .errors
+            .get(&standby)
+            .map(|error| printable_prefix(error, REASON_LENGTH_MAX));
+        let obstacle = if self
             .members
             .get(&standby)
             .is_some_and(|member| member.unreachable_since.is_some())
         {
-            let remedy =
-                "bring it back; after ten minutes another member takes its place, if one can";
-            Some(failure("it is unreachable", remedy))
-        } else if let Some(error) = owner_report.errors.get(&standby) {
-            // The owner may be a worker, so any advice in its error stays in the message.
-            Some(ErrorWithAdvice {
-                cause: printable_prefix(error, REASON_LENGTH_MAX),
-                remedy: None,
-            })
+            Some(CopyObstacle::Unreachable)
+        } else if let Some(error) = &error {
+            Some(CopyObstacle::Failed(error))
         } else if volumes.iter().any(is_damaged) {
-            Some(failure("its copy is damaged", "the next snapshot sends all data again"))
+            Some(CopyObstacle::Damaged)
         } else {
             None
         };
 
-        if is_late || error.is_some() {
+        if is_late || obstacle.is_some() {
             let subjects = self.subjects(volumes.iter().copied(), standby);
-            let names = names(volumes);
-            let standby = self.name(standby);
-            let state = match oldest {
-                Some(at) => {
-                    format!("the copy on {standby} is from {}", at.format_time_of_day(self.now))
-                }
-                None if has_reported => format!("{standby} has no copy yet"),
-                // The owner knows only of the copies since its agent has started.
-                None => format!("the age of the copy on {standby} is unknown"),
+            let time = oldest.map(|at| at.format_time_of_day(self.now));
+            let age = match &time {
+                Some(time) => CopyAge::From(time),
+                None if has_reported => CopyAge::Missing,
+                None => CopyAge::Unknown,
             };
-            let ErrorWithAdvice { cause, remedy } = error.unwrap_or_else(|| {
-                failure(
-                    "the next copy has not arrived yet",
-                    "wait, or raise `every` or `volumes.max_rate`",
-                )
-            });
-            let message = format!("{names}: {state}: {cause}");
-            let remedy = remedy.as_deref().unwrap_or(RETRY_REMEDY);
-            let problem = Problem::new(Reason::CopyBehind, subjects, message, remedy);
-            self.problems.push(problem.into_warning_if(!is_late));
+            let condition = VolumeCondition::CopyBehind {
+                volumes: &names(volumes),
+                standby: self.name(standby),
+                age,
+                obstacle,
+                is_late,
+            };
+            self.problems.push(condition.about(subjects));
         }
         is_late
     }
@@ -380,86 +327,29 @@ impl<'a> Assessment<'a> {
         let reason = owner_report.left_out.get(name)?;
         let subjects = self.subjects([volume], owner);
         let owner = self.name(owner);
-        let not_copied = |cause: &str, remedy: &str| {
-            let message = format!("{name} is not copied: {cause}");
-            Problem::new(Reason::VolumeNotCopied, subjects.clone(), message, remedy)
-        };
 
         Some(match reason {
             OmissionReason::NotCreated => return None,
-            OmissionReason::Missing => self.missing_problem(volume, owner, subjects),
-            OmissionReason::PathMissing => {
-                let remedy = format!(
-                    "run `raptor volume restore {name} --at latest` to restore it; to start empty, create \
-                     the path again on {owner}"
-                );
-                not_copied(&reason.to_string(), &remedy)
+            OmissionReason::Missing => {
+                let copy = self.describe_copy(volume);
+                let are_all_reachable = self.members.values().all(|member| member.report.is_some());
+                VolumeCondition::Missing {
+                    volume: name,
+                    owner,
+                    copy: copy.as_deref(),
+                    are_all_reachable,
+                }
+                .about(subjects)
             }
-            OmissionReason::TooLarge => not_copied(
-                "it is larger than 10 GB",
-                "set `copies: 1` in its `x-raptor` to copy it anyway, or `copies: 0` to turn replication off",
-            ),
-            OmissionReason::Unreadable => {
-                let cause = format!("the agent of {owner} is not root");
-                not_copied(&cause, "run raptor as root there, or set `copies: 0`").into_warning()
-            }
-            OmissionReason::DoesNotFit { needed_bytes, free_bytes } => {
+            _ => {
                 let small = owner_report
                     .too_small
                     .keys()
                     .rfind(|node| owner_report.since.contains_key(node));
-                let standby = small.map_or("its last standby", |node| self.name(*node));
-                let cause = format!(
-                    "it needs about {}, and {standby} has {} free for snapshots",
-                    format_bytes(*needed_bytes),
-                    format_bytes(*free_bytes)
-                );
-                let remedy = "free up space there (`raptor volume forget` deletes a snapshot), link `snapshots` in \
-                     its raptor home to a larger disk, or add a member";
-                not_copied(&cause, remedy)
-            }
-            OmissionReason::PauseTooShort { .. } => {
-                not_copied(&reason.to_string(), LONGER_PAUSE_REMEDY)
-            }
-            OmissionReason::Failed { .. } => {
-                let remedy = format!("fix that on {owner}, or set `copies: 0` in its `x-raptor`");
-                not_copied(&reason.to_string(), &remedy)
-            }
-            OmissionReason::Incomplete { .. } => {
-                let message = format!("{name} is only partly copied: {reason}");
-                let remedy = format!("move or delete those paths on {owner}");
-                Problem::new(Reason::VolumePartlyCopied, subjects, message, remedy)
+                let standby = small.map(|node| self.name(*node));
+                VolumeCondition::LeftOut { volume: name, owner, reason, standby }.about(subjects)
             }
         })
-    }
-
-    fn missing_problem(&self, volume: &AppVolume, owner: &str, subjects: Vec<Subject>) -> Problem {
-        let name = &volume.name;
-        let problem =
-            |message, remedy| Problem::new(Reason::VolumeMissing, subjects, message, remedy);
-
-        if let Some(copy) = self.describe_copy(volume) {
-            problem(
-                format!("{name} is missing on {owner}. {copy}"),
-                format!(
-                    "run `raptor volume recover {name}` to restore that copy, without the later writes"
-                ),
-            )
-            .with_suggested_command(&format!("volume recover {name}"))
-        } else if self.members.values().any(|member| member.report.is_none()) {
-            problem(
-                format!("{name} is missing on {owner}, and no reachable member has a copy"),
-                format!(
-                    "bring back the unreachable members, which may have a copy; otherwise run `raptor \
-                     volume create {name}` to start with an empty volume"
-                ),
-            )
-        } else {
-            problem(
-                format!("{name} is missing on {owner}, and has no copy"),
-                format!("run `raptor volume create {name}` to start with an empty volume"),
-            )
-        }
     }
 
     /// Records the problems with forks, with damaged named snapshots, and with the repositories
@@ -474,28 +364,25 @@ impl<'a> Assessment<'a> {
             if let Some(notice) = &repository.notice {
                 let notice = printable_prefix(notice, REASON_LENGTH_MAX);
                 let holder = self.name(repository.holder);
-                let message = format!("the snapshots of {} on {holder}: {notice}", self.app);
-                let remedy =
-                    "check the disk there; run `raptor volume check` to verify the snapshots again";
                 let subjects = self
                     .member_subject(repository.holder)
                     .into_iter()
                     .chain([Subject::app(self.app)]);
-                self.problems.push(
-                    Problem::new(Reason::RepositoryDamaged, subjects, message, remedy)
-                        .into_warning(),
-                );
+                let condition =
+                    VolumeCondition::RepositoryDamaged { app: self.app, holder, cause: &notice };
+                self.problems.push(condition.about(subjects));
             }
         }
 
         for (node, member) in self.members {
             if let Some(error) = self.fork_error(*node) {
-                let name = member.name;
-                let message =
-                    format!("{name} cannot save its newer writes of {}: {error}", self.app);
-                let remedy = "they stay in the unused volume that `raptor volume ls` shows";
-                let subjects = [Subject::app(self.app), Subject::member(name)];
-                self.problems.push(Problem::new(Reason::ForkNotSaved, subjects, message, remedy));
+                let subjects = [Subject::app(self.app), Subject::member(member.name)];
+                let condition = VolumeCondition::ForkNotSaved {
+                    app: self.app,
+                    member: member.name,
+                    cause: &error,
+                };
+                self.problems.push(condition.about(subjects));
             }
         }
     }
@@ -505,43 +392,27 @@ impl<'a> Assessment<'a> {
         repository: &RepositoryReport,
         snapshot: &Snapshot,
     ) -> Option<Problem> {
-        let volumes = || snapshot.volumes.keys();
-        let volume = volumes().min_by_key(|volume| **volume == project_volume_name(self.app))?;
-        let all = abridged_list(volumes(), NAMES_MAX);
+        let volumes: Vec<String> = snapshot.volumes.keys().cloned().collect();
+        let volume =
+            volumes.iter().min_by_key(|volume| **volume == project_volume_name(self.app))?;
         let name = &snapshot.name;
-        let forget = format!("run `raptor volume forget {volume} {name}` to delete");
-        let problem = |reason, member: NodeId, message: String, remedy: String| {
-            let subjects = volumes()
-                .map(Subject::volume)
-                .chain([Subject::new(SubjectKind::Snapshot, name)])
-                .chain(self.member_subject(member));
-            Problem::new(reason, subjects, message, remedy)
+        let named = NamedSnapshot { name, volume, volumes: &volumes };
+
+        let mut member = repository.id.owner;
+        let condition = if snapshot.is_damaged && !name.is_empty() {
+            member = repository.holder;
+            VolumeCondition::SnapshotDamaged { snapshot: named, holder: self.name(member) }
+        } else if snapshot.kind != SnapshotKind::Fork {
+            return None;
+        } else if is_fork_restored(self.app, self.record, snapshot) {
+            VolumeCondition::ForkRestored { fork: named }
+        } else {
+            VolumeCondition::ForkKept { fork: named, owner: self.name(member) }
         };
 
-        if snapshot.is_damaged && !name.is_empty() {
-            let holder = self.name(repository.holder);
-            let message = format!("{all}: the snapshot {name} on {holder} is damaged");
-            let remedy = format!("a restore recovers the undamaged data; {forget} it");
-            return Some(problem(Reason::SnapshotDamaged, repository.holder, message, remedy));
-        }
-        if snapshot.kind != SnapshotKind::Fork {
-            return None;
-        }
-        if is_fork_restored(self.app, self.record, snapshot) {
-            let message = format!("{all}: {name} has been restored, and is still stored");
-            let remedy = format!("{forget} it");
-            return Some(
-                problem(Reason::ForkRestored, repository.id.owner, message, remedy).into_warning(),
-            );
-        }
-
-        let owner = self.name(repository.id.owner);
-        let message = format!("{all}: {owner} had diverging writes. They are kept as {name}");
-        let remedy = format!(
-            "{}. With `--all` instead of `--as NEW`, the fork replaces the app's current data",
-            unpacking_remedy(name, volume, volumes())
-        );
-        Some(problem(Reason::ForkKept, repository.id.owner, message, remedy))
+        let subjects =
+            volumes.iter().map(Subject::volume).chain([Subject::new(SubjectKind::Snapshot, name)]);
+        Some(condition.about(subjects.chain(self.member_subject(member))))
     }
 
     /// Returns why `node` cannot save its old volume as a fork.

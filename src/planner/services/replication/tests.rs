@@ -165,7 +165,10 @@ fn uncopied_volume_whose_member_has_left_has_a_remedy() {
     let (_, problems) = assess_replication(("shop", &record), &BTreeMap::new(), at(1));
 
     let [problem] = &problems[..] else { panic!("{problems:?}") };
-    assert!(problem.remedy.contains("`raptor volume create shop_cache --node NAME`"), "{problem}");
+    assert!(
+        problem.remedy.to_string().contains("`raptor volume create shop_cache --node NAME`"),
+        "{problem}"
+    );
 }
 
 #[test]
@@ -397,7 +400,7 @@ fn unreachable_standby_is_suggested_before_an_empty_volume() {
 
     let (_, problems) = assess_replication(("shop", &shop()), &members.into(), at(8));
     let expected = "bring back b, which should have a copy of shop_db; as a last resort, run `raptor volume create";
-    assert!(problems[0].remedy.contains(expected), "{problems:?}");
+    assert!(problems[0].remedy.to_string().contains(expected), "{problems:?}");
 }
 
 #[test]

@@ -5,27 +5,19 @@ use std::time::Duration;
 use raptor_model::display::printable_prefix;
 use raptor_model::lease::{FailoverStatus, Grantors, LeaseReport};
 use raptor_model::snapshot::RepositoryId;
-use raptor_model::{NodeId, Problem, Reason, Timestamp};
+use raptor_model::{NodeId, Timestamp};
 
 use super::{Assessment, REASON_LENGTH_MAX, names};
+use crate::problems::volumes::{FailoverObstacle, VolumeCondition};
 use crate::services::replication::{VolumeGroup, effective_failover_ms, has_fresh_copies};
 
 /// The approximate time that the failure detector needs to declare an unreachable member failed.
 const DETECTION_TIME: Duration = Duration::from_secs(5);
 
-const NO_GRANTORS: &str =
-    "it needs a standby that can run its services, and a third full member as witness";
-
 /// The prediction of whether the volumes of an unreachable owner will fail over.
 pub(super) enum FailoverOutlook {
     Expected { standby: NodeId, at: Timestamp },
     Blocked { cause: String },
-}
-
-/// Something that would prevent a failover, described for the user.
-struct Obstacle {
-    cause: String,
-    remedy: &'static str,
 }
 
 impl Assessment<'_> {
@@ -57,7 +49,7 @@ impl Assessment<'_> {
             .saturating_sub(DETECTION_TIME);
         let since = self.members.get(&group.owner)?.unreachable_since?;
         let Some(grantors) = self.record.ownership.grantors.get(&group.owner).copied() else {
-            return Some(FailoverOutlook::Blocked { cause: NO_GRANTORS.to_owned() });
+            return Some(FailoverOutlook::Blocked { cause: FailoverObstacle::NoGrantors.cause() });
         };
 
         if let Some(grantor) = grantors.all().find(|node| self.is_unreachable(*node)) {
@@ -72,30 +64,23 @@ impl Assessment<'_> {
 
     /// Returns why a group with a reachable owner could not fail over. Obstacles that pass in a
     /// moment are ignored.
-    fn obstacle(&self, group: &VolumeGroup, lease: &LeaseReport) -> Option<Obstacle> {
+    fn obstacle(&self, group: &VolumeGroup, lease: &LeaseReport) -> Option<FailoverObstacle> {
         let owner = self.name(group.owner);
         let Some(grantors) = self.record.ownership.grantors.get(&group.owner).copied() else {
-            let remedy =
-                "add or bring back a full member, check `x-machines`, or set `failover: manual`";
-            return Some(Obstacle { cause: NO_GRANTORS.to_owned(), remedy });
+            return Some(FailoverObstacle::NoGrantors);
         };
         let report = self.members.get(&group.owner)?.report?;
 
         if let Some(cause) = &lease.obstacle {
             let cause = printable_prefix(cause, REASON_LENGTH_MAX);
-            return Some(Obstacle { cause, remedy: "fix that, or set `failover: manual`" });
+            return Some(FailoverObstacle::OnOwner { cause });
         }
 
         let silent =
             grantors.all().filter(|node| lease.silent.contains(node) || self.is_unreachable(*node));
         let silent = self.join_names(silent, " and ");
         if !silent.is_empty() {
-            let remedy = "run `raptor members` to see which members are reachable; the owner stops its tasks with \
-                 data if its lease is not renewed";
-            return Some(Obstacle {
-                cause: format!("{owner} gets no lease from {silent}"),
-                remedy,
-            });
+            return Some(FailoverObstacle::NoLease { owner: owner.to_owned(), grantors: silent });
         }
 
         let mut left_out =
@@ -103,12 +88,11 @@ impl Assessment<'_> {
         if let Some(name) =
             left_out.find(|name| group.volumes.iter().any(|volume| volume.name == **name))
         {
-            let remedy = "set `copies: 0` on that volume to fail over without it";
-            return Some(Obstacle { cause: format!("{name} is not copied"), remedy });
+            return Some(FailoverObstacle::NotCopied { volume: name.clone() });
         }
 
         let cause = self.grantor_error(group.owner, grantors)?;
-        Some(Obstacle { cause, remedy: "check the disks of the standby and the witness" })
+        Some(FailoverObstacle::OnGrantor { cause })
     }
 
     /// Returns whether a failover could happen now: the standby and the witness both renew the
@@ -140,37 +124,32 @@ impl Assessment<'_> {
         let volumes = names(&group.volumes);
         let earlier_problem_count = self.problems.len();
         let subjects = self.subjects(&group.volumes, group.owner);
-        let problem = |reason, message: String, remedy: &str| {
-            Problem::new(reason, subjects.clone(), message, remedy)
-        };
+        let volumes = volumes.as_str();
 
         if let Some(error) = lease.and_then(|lease| lease.error.as_ref()) {
-            let error = printable_prefix(error, REASON_LENGTH_MAX);
-            let message =
-                format!("{volumes}: there is a problem with the lease of {owner}: {error}");
-            self.problems.push(problem(Reason::LeaseFails, message, "raptor keeps retrying"));
+            let cause = &printable_prefix(error, REASON_LENGTH_MAX);
+            self.problems.push(
+                VolumeCondition::LeaseFails { volumes, owner, cause }.about(subjects.clone()),
+            );
         }
         if let Some(lease) = lease
             && lease.is_expired
         {
-            let asked = self.join_names(lease.grantors.into_iter().flat_map(Grantors::all), " or ");
-            let message = format!(
-                "{volumes}: {owner} has stopped its tasks with data: it gets no lease from {asked}"
-            );
-            let command = format!("raptor volume recover {}", group.volumes.first()?.name);
-            let remedy = format!(
-                "if the missing members will not return, run `{command}` to continue with the data on {owner}"
-            );
-            self.problems.push(problem(Reason::LeaseExpired, message, &remedy));
+            let grantors =
+                &self.join_names(lease.grantors.into_iter().flat_map(Grantors::all), " or ");
+            let first_volume = &group.volumes.first()?.name;
+            let condition =
+                VolumeCondition::LeaseExpired { volumes, first_volume, owner, grantors };
+            self.problems.push(condition.about(subjects.clone()));
         }
 
         let after_ms = effective_failover_ms(self.record)?;
         if let Some(lease) = lease
             && !lease.is_expired
-            && let Some(Obstacle { cause, remedy }) = self.obstacle(group, lease)
+            && let Some(obstacle) = &self.obstacle(group, lease)
         {
-            let message = format!("{volumes} cannot fail over: {cause}");
-            self.problems.push(problem(Reason::CannotFailOver, message, remedy).into_warning());
+            self.problems
+                .push(VolumeCondition::CannotFailOver { volumes, obstacle }.about(subjects));
         }
 
         let grantors = self.record.ownership.grantors.get(&group.owner).copied();

@@ -2,29 +2,15 @@
 
 use std::fmt;
 
-use raptor_api::bans::BanFault;
-use raptor_model::{Name, Problem, Purpose, Reason, Role, Subject, SubjectKind};
-use raptor_planner::problems::SHARE_WEB_PORTS;
-use raptor_planner::services::forks::unpacking_remedy;
-use raptor_planner::workers::{mark_worker_advice, mark_worker_text};
+use raptor_model::{Name, Problem, Purpose, Reason, Remedy, Role, Subject, SubjectKind, steps};
 
-use crate::cluster::faults::{Disk, Fault, abridged_names};
-
-/// The remedy for an IPv4 range that is unsuitable for the cluster.
-pub(crate) const CHANGE_RANGE_REMEDY: &str =
-    "choose another range with `raptor config set mesh.ipv4_range NETWORK`";
-
-/// The remedy for a member whose key another machine uses.
-pub(crate) const DUPLICATE_KEY_REMEDY: &str = "run `sudo raptor clean` on the copy to make it a separate machine, and then \
-    restart the agent of the original";
-
-/// The message for `accept` settings that have changed, which an agent reads only when it starts.
-pub(crate) const ACCEPT_NOT_APPLIED_MESSAGE: &str =
-    "the stricter `accept` settings in the configuration file are not in effect yet";
+use crate::problems::faults::{BanFault, Disk, Fault, abridged_names};
+use crate::problems::members::{ACCEPT_NOT_APPLIED, DUPLICATE_KEY_REMEDY};
+use crate::problems::volumes::unpacking_remedy;
+use crate::problems::{CHANGE_RANGE_REMEDY, share_web_ports};
+use crate::workers::{mark_worker_remedy, mark_worker_text};
 
 const SET_CLOCK: &str = "run `timedatectl set-ntp true` on the member whose clock is wrong (`raptor doctor` compares the clocks)";
-
-const FREE_SPACE: &str = "free up disk space there; `docker system df` shows how much Docker uses";
 
 const REPORT_PANIC: &str =
     "this is a bug in raptor: please report it with the output of `raptor agent logs MEMBER`";
@@ -32,14 +18,9 @@ const REPORT_PANIC: &str =
 const COPY_KEPT_VOLUMES: &str = "add a full member or bring one back, or delete the data with \
      `raptor volume rm`";
 
-const KEEP_IMAGE: &str = "no registry has this image; `raptor image ls` shows which members have it, \
-    and a deploy uploads it again if none has";
-
-const CHECK_LOAD: &str =
-    "check its CPU, memory and network; the warning expires after five stable minutes";
-
-const CHECK_TARGET: &str = "if the URL is wrong, replace it with `raptor notify add NAME URL`; this \
-    warning stays until a notification or `raptor notify test` succeeds";
+fn free_space() -> Remedy {
+    steps!["free up disk space there", "`docker system df` shows how much Docker uses"]
+}
 
 /// The message, remedy and severity with which one fault is shown to users.
 struct Wording {
@@ -47,19 +28,19 @@ struct Wording {
     text: String,
     /// Whether `text` names the members. Otherwise the message begins with "on NAMES: ".
     names_members: bool,
-    remedy: Remedy,
+    remedy: Advice,
     is_warning: bool,
     /// What the problem is about besides the members, such as a volume or a snapshot.
     subjects: Vec<Subject>,
 }
 
-enum Remedy {
+enum Advice {
     /// raptor knows no remedy, and points to the agent's log.
     SeeLog,
     /// Advice that contains no text from the fault.
-    Fixed(String),
+    Fixed(Remedy),
     /// Advice with names from the fault, which a worker could choose so that it does harm.
-    Quoting(String),
+    Quoting(Remedy),
     /// The remedy is "`raptor COMMAND` EFFECT".
     Command { command: &'static str, effect: &'static str },
 }
@@ -71,7 +52,7 @@ impl Wording {
             reason,
             text,
             names_members: false,
-            remedy: Remedy::SeeLog,
+            remedy: Advice::SeeLog,
             is_warning: false,
             subjects: Vec::new(),
         }
@@ -82,12 +63,12 @@ impl Wording {
         Self { names_members: true, ..Self::on_members(reason, text) }
     }
 
-    fn remedy(self, remedy: impl Into<String>) -> Self {
-        Self { remedy: Remedy::Fixed(remedy.into()), ..self }
+    fn remedy(self, remedy: impl Into<Remedy>) -> Self {
+        Self { remedy: Advice::Fixed(remedy.into()), ..self }
     }
 
-    fn quoting_remedy(self, remedy: String) -> Self {
-        Self { remedy: Remedy::Quoting(remedy), ..self }
+    fn quoting_remedy(self, remedy: impl Into<Remedy>) -> Self {
+        Self { remedy: Advice::Quoting(remedy.into()), ..self }
     }
 
     fn warning_if(self, is_warning: bool) -> Self {
@@ -102,7 +83,7 @@ impl Wording {
 
 impl Fault {
     /// Converts the fault into a problem of `members`, which all have this fault and this `role`.
-    pub(crate) fn to_problem(&self, members: &[Name], role: Role) -> Problem {
+    pub fn to_problem(&self, members: &[Name], role: Role) -> Problem {
         let names = abridged_names(members);
         let Wording { reason, text, names_members, remedy, is_warning, mut subjects } =
             self.wording(&names);
@@ -116,17 +97,17 @@ impl Fault {
         subjects.extend(members.iter().map(Subject::member));
 
         let remedy = match remedy {
-            Remedy::Command { command, effect } => {
+            Advice::Command { command, effect } => {
                 return Problem::with_command(reason, subjects, message, command, effect)
                     .into_warning_if(is_warning);
             }
-            Remedy::SeeLog => {
-                format!("see `agent/agent.log` in raptor's home directory on {names}")
+            Advice::SeeLog => {
+                steps!["see `agent/agent.log` in raptor's home directory on {names}"]
             }
-            Remedy::Quoting(remedy) if !role.may(Purpose::AdviseOperator) => {
-                mark_worker_advice(&remedy)
+            Advice::Quoting(remedy) if !role.may(Purpose::AdviseOperator) => {
+                mark_worker_remedy(&remedy)
             }
-            Remedy::Quoting(remedy) | Remedy::Fixed(remedy) => remedy,
+            Advice::Quoting(remedy) | Advice::Fixed(remedy) => remedy,
         };
         Problem::new(reason, subjects, message, remedy).into_warning_if(is_warning)
     }
@@ -146,22 +127,22 @@ impl Fault {
             }
             Self::ChangesNotSaved { cause } => {
                 let text = format!("the latest changes are not on disk on {names}: {cause}");
-                Wording::from_whole_message(Reason::ChangesNotSaved, text).remedy(FREE_SPACE)
+                Wording::from_whole_message(Reason::ChangesNotSaved, text).remedy(free_space())
             }
             Self::DiskFull(disk) => {
                 let text = format!("the disk of {names} is full ({disk})");
-                Wording::from_whole_message(Reason::DiskFull, text).remedy(FREE_SPACE)
+                Wording::from_whole_message(Reason::DiskFull, text).remedy(free_space())
             }
             Self::DiskNearlyFull(disk) => {
                 let text = format!("the disk of {names} is nearly full ({disk})");
-                Wording::from_whole_message(Reason::DiskNearlyFull, text).remedy(FREE_SPACE)
+                Wording::from_whole_message(Reason::DiskNearlyFull, text).remedy(free_space())
             }
             Self::RecordUnreadable { record, cause } => {
                 let text = format!(
                     "raptor on {names} cannot read {record} ({cause}), and leaves it as it is"
                 );
                 let remedy =
-                    Remedy::Command { command: "upgrade", effect: "installs a newer version" };
+                    Advice::Command { command: "upgrade", effect: "installs a newer version" };
                 Wording { remedy, ..Wording::from_whole_message(Reason::RecordUnreadable, text) }
             }
 
@@ -214,12 +195,12 @@ impl Fault {
             Self::FirewallBlocksMesh { interface } => {
                 let text = format!("{names}'s firewall blocks traffic from members on {interface}");
                 Wording::on_members(Reason::FirewallBlocksMesh, text)
-                    .quoting_remedy(format!(
+                    .quoting_remedy(steps![
                         "allow it: for ufw run `ufw allow in on {interface}`, for firewalld `firewall-cmd \
                          --permanent --zone=trusted --add-interface={interface} && firewall-cmd --reload`, \
-                         for nftables add `iifname \"{interface}\" accept` to the input chain; to hide \
-                         this: `raptor config set mesh.interface.check_firewall false`"
-                    ))
+                         for nftables add `iifname \"{interface}\" accept` to the input chain",
+                        "to hide this: `raptor config set mesh.interface.check_firewall false`"
+                    ])
                     .about(SubjectKind::Interface, interface)
             }
             Self::Ipv4RangeOverlaps { network, range } => {
@@ -263,11 +244,11 @@ impl Fault {
 
             Self::ChallengesNotServed(error) => {
                 let text = format!("certificates cannot be ordered through {names}: {error}");
-                Wording::on_members(Reason::ChallengesNotServed, text).remedy(SHARE_WEB_PORTS)
+                Wording::on_members(Reason::ChallengesNotServed, text).remedy(share_web_ports())
             }
             Self::HttpsNotServed(error) => {
                 let text = format!("{names} does not serve https: {error}");
-                Wording::on_members(Reason::HttpsNotServed, text).remedy(SHARE_WEB_PORTS)
+                Wording::on_members(Reason::HttpsNotServed, text).remedy(share_web_ports())
             }
             Self::FleetStepFails { action, compute_type, cause } => {
                 let text = format!(
@@ -327,14 +308,17 @@ impl Fault {
             Self::ImageNotKept { image, cause } => {
                 let text = format!("{names} cannot keep a copy of the image {image}: {cause}");
                 Wording::from_whole_message(Reason::NoSpareImage, text)
-                    .remedy(KEEP_IMAGE)
+                    .remedy(steps!["no registry has this image", "`raptor image ls` shows which members have it, and a deploy uploads it again if none has"])
                     .warning_if(true)
             }
 
             Self::NotificationFails { target, cause } => {
                 let text = format!("{names} cannot notify {target}: {cause}");
                 Wording::from_whole_message(Reason::NotificationFails, text)
-                    .remedy(CHECK_TARGET)
+                    .remedy(steps![
+                        "if the URL is wrong, replace it with `raptor notify add NAME URL`",
+                        "this warning stays until a notification or `raptor notify test` succeeds"
+                    ])
                     .about(SubjectKind::NotifyTarget, target)
                     .warning_if(true)
             }
@@ -356,7 +340,10 @@ impl Fault {
             Self::Flapping => {
                 let text = format!("{names} repeatedly lost contact with the other members");
                 Wording::from_whole_message(Reason::MemberFlapping, text)
-                    .remedy(CHECK_LOAD)
+                    .remedy(steps![
+                        "check its CPU, memory and network",
+                        "the warning expires after five stable minutes"
+                    ])
                     .warning_if(true)
             }
 
@@ -384,7 +371,7 @@ impl Fault {
                 )
             }
             Self::AcceptNotApplied => {
-                let text = ACCEPT_NOT_APPLIED_MESSAGE.to_owned();
+                let text = ACCEPT_NOT_APPLIED.to_owned();
                 Wording::on_members(Reason::AcceptNotApplied, text)
                     .remedy("run `raptor agent stop` and `raptor agent start` there")
             }
@@ -403,10 +390,10 @@ impl fmt::Display for Fault {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Wording { text, remedy, .. } = self.wording("this machine");
         match remedy {
-            Remedy::Fixed(remedy) | Remedy::Quoting(remedy) => {
+            Advice::Fixed(remedy) | Advice::Quoting(remedy) => {
                 write!(formatter, "{text}; {remedy}")
             }
-            Remedy::SeeLog | Remedy::Command { .. } => formatter.write_str(&text),
+            Advice::SeeLog | Advice::Command { .. } => formatter.write_str(&text),
         }
     }
 }
