@@ -29,11 +29,13 @@ pub(crate) mod storage;
 mod succession;
 mod suspension;
 mod theft;
+mod timers;
+mod transfers;
 mod versions;
 mod view;
 pub(crate) mod workers;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,19 +49,16 @@ use raptor_mesh::{
     EchoToken, JoinRequestId, LocalEndpoints, Mesh, PacketChannelDriver, StreamEndpoint,
 };
 use raptor_model::{Genesis, Moment, Name, NodeId, Problem, SecretKey, Timestamp};
-use raptor_planner::machines::{MachineHostingCapacity, UnknownRecipients};
 use raptor_planner::nearby_workers::NearbyWorkers;
 use raptor_planner::problems::faults::Fault;
-use raptor_planner::upgrade::UpgradeProgress;
+use raptor_store::document::Document;
 use raptor_store::document::store::RepairNote;
-use raptor_store::document::{Document, Records};
 use raptor_store::secrets::Vault;
 use raptor_sys::clock::{Clock, wall_clock};
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::cluster::document::DocumentView;
 use crate::cluster::facts::ModuleReport;
-use crate::cluster::faults::Faults;
 use crate::cluster::handle::{EventLoopHandle, ReplySender};
 use crate::cluster::observations::INITIAL_SYNC_MAX;
 use crate::cluster::view::ViewWriter;
@@ -67,20 +66,26 @@ use crate::fleet::FleetHandle;
 use crate::host::{Host, Socket};
 use crate::ingress::published_ports::PublishedPorts;
 use crate::journal::JournalHandle;
-use crate::monitors::panics::LastPanic;
 use crate::net::dns::DnsHandle;
 use crate::net::interface::{Interface, ProtectedIpv4};
 use crate::net::link_policy::LinkPolicy;
-use crate::node::contacts::LostContacts;
-use crate::node::document::{PendingWrite, UnsentUpdates};
+use crate::node::document::WriteState;
 use crate::node::endpoints::EndpointTracker;
+use crate::node::fleet::Hosting;
 use crate::node::initial_sync::InitialSync;
-use crate::node::introduction::{Introduced, VerifiedProofs};
-use crate::node::membership::duplicate_key::AgentInstance;
+use crate::node::introduction::Introductions;
+use crate::node::membership::duplicate_key::{AgentInstance, KeyUse};
 use crate::node::membership::leaving::LeaveState;
-use crate::node::storage::{Storage, StorageError};
+use crate::node::membership::{MemberHistory, OwnFacts};
+use crate::node::problems::OwnProblems;
+use crate::node::secret_recipients::SecretUpkeep;
+use crate::node::storage::Storage;
 use crate::node::succession::OwnEngine;
 use crate::node::suspension::{MonotonicAndWallTime, SuspensionDetector};
+use crate::node::timers::{Timer, Timers};
+use crate::node::transfers::Transfers;
+use crate::node::versions::UpgradeState;
+use crate::node::view::ParsedRecords;
 use crate::peers::client::{PeerClient, SyncResult};
 use crate::peers::table::PeerTable;
 use crate::tasks::handle::TasksHandle;
@@ -155,7 +160,8 @@ pub(crate) struct CoreParts {
     pub saved_endpoints: BTreeMap<NodeId, Vec<SocketAddr>>,
 }
 
-/// The state that the event loop owns: the mesh, gossip, the document and their timers.
+/// The state that the event loop owns. Each concern keeps its own state in a type of its module, so
+/// that the modules share only the mesh, gossip and the views of the document.
 pub(crate) struct Core {
     parts: CoreParts,
     client: PeerClient,
@@ -165,27 +171,7 @@ pub(crate) struct Core {
     lag_factor: u32,
     endpoint_tracker: EndpointTracker,
     started_at: Timestamp,
-    facts_version: u64,
-    /// Whether this member must gossip its facts again, because other members still have the facts
-    /// of another run of this agent.
-    facts_outdated: bool,
-    /// The writes that are not on disk yet, oldest first.
-    pending: VecDeque<PendingWrite>,
-    /// The updates of the document that wait to be sent to each neighbour.
-    outbox: BTreeMap<NodeId, UnsentUpdates>,
-    /// The neighbours to which a push is in progress.
-    pushing: BTreeSet<NodeId>,
-    /// The members with which a document sync is in progress. The value says whether another sync
-    /// must follow.
-    syncing: BTreeMap<NodeId, bool>,
-    /// The members with which a gossip exchange is in progress.
-    exchanging: BTreeSet<NodeId>,
-    refresh_at: Option<Moment>,
     refresh_delay: Duration,
-    sync_at: Moment,
-    export_at: Option<Moment>,
-    /// When the endpoints of the other members must next be saved to disk.
-    save_endpoints_at: Option<Moment>,
     /// The IPv4 addresses that the boot firewall must protect. They are saved together with the
     /// endpoints.
     protected_ipv4: ProtectedIpv4,
@@ -195,53 +181,28 @@ pub(crate) struct Core {
     leaving: Option<LeaveState>,
     /// Whether the previous agent was killed, crashed or lost power.
     is_after_crash: bool,
-    last_panic: Option<LastPanic>,
-    /// The members that existed before this agent started.
-    members_at_start: BTreeSet<NodeId>,
-    contacts: LostContacts,
-    /// The evicted members that are still contacted, each with the end of its grace period.
-    recently_evicted: BTreeMap<NodeId, Moment>,
-    /// The recipients of secrets that have no member record in the document.
-    unknown_recipients: UnknownRecipients,
-    /// The members that are trusted although the document does not list them yet.
-    introduced: BTreeMap<NodeId, Introduced>,
-    verified_proofs: VerifiedProofs,
-    /// A member that does not accept this member's latest changes yet, because this machine's clock
-    /// is ahead.
-    clock_ahead_of: Option<NodeId>,
     /// Recent warnings about the document for `raptor status`, each with the time when it arose.
     notices: VecDeque<(Timestamp, Problem)>,
-    disk_problem: Option<StorageError>,
-    instance: AgentInstance,
-    /// Whether another machine with the same key was seen.
-    is_copied: bool,
-    facts_problem: Option<String>,
-    /// The faults that features have announced, which this member publishes in its facts.
-    faults: Faults,
     module_reports: Vec<ModuleReport>,
-    /// The parsed records from which `staged` is derived.
-    records: Records,
-    /// How many records this agent has parsed since it started.
-    parsed_record_count: u64,
     /// The document, including the writes that wait for the disk.
     staged: Arc<DocumentView>,
     /// The document as it is on disk.
     committed: Arc<DocumentView>,
     /// The callers that wait for the response to a ping.
     pending_pings: BTreeMap<EchoToken, ReplySender<EchoReport>>,
-    /// The cluster's SSH key and the revoked keys that were last applied to `authorized_keys`, or
-    /// are being applied. This avoids repeating an unchanged update.
-    authorized: Option<String>,
-    /// The compute types whose driver works on this machine, each with the account or host whose
-    /// machines it sees. `None` before the first check.
-    driver_scopes: Option<BTreeMap<String, String>>,
-    capacity: MachineHostingCapacity,
     engine: OwnEngine,
-    /// The members that are restarting for an upgrade. They count as suspect, although gossip has
-    /// declared them dead.
-    awaited_restarts: BTreeSet<NodeId>,
-    upgrade_progress: UpgradeProgress,
-    os: String,
+    transfers: Transfers,
+    timers: Timers,
+    own_facts: OwnFacts,
+    member_history: MemberHistory,
+    key_use: KeyUse,
+    introductions: Introductions,
+    secrets: SecretUpkeep,
+    hosting: Hosting,
+    upgrade: UpgradeState,
+    parsed: ParsedRecords,
+    writes: WriteState,
+    own_problems: OwnProblems,
     inbox: mpsc::Sender<CoreEvent>,
 }
 
@@ -295,6 +256,11 @@ impl Core {
         let nearby_workers = storage::load_nearby_workers(&parts.home);
         parts.view.update(|view| view.nearby_workers = nearby_workers.clone());
 
+        let mut timers = Timers::default();
+        timers.schedule(Timer::RefreshMembers, now);
+        timers.schedule(Timer::ExportSettings, now);
+        timers.schedule(Timer::Sync, now + SYNC_INTERVAL);
+
         let mut core = Self {
             client,
             initial_sync: InitialSync::default(),
@@ -302,52 +268,32 @@ impl Core {
             lag_factor: 1,
             endpoint_tracker: EndpointTracker::default(),
             started_at,
-            facts_version: 0,
-            facts_outdated: false,
-            pending: VecDeque::new(),
-            outbox: BTreeMap::new(),
-            pushing: BTreeSet::new(),
-            syncing: BTreeMap::new(),
-            exchanging: BTreeSet::new(),
             refresh_delay: REFRESH_DELAY,
-            refresh_at: Some(now),
-            sync_at: now + SYNC_INTERVAL,
-            export_at: Some(now),
-            save_endpoints_at: None,
             protected_ipv4: ProtectedIpv4::default(),
             nearby_workers,
             rng_state: parts.seed,
             stopping: None,
             // An agent that stops normally removes its socket.
             is_after_crash: parts.home.socket_file().exists(),
-            last_panic: LastPanic::read(&parts.home),
-            members_at_start: parts.saved_endpoints.keys().copied().collect(),
-            contacts: LostContacts::default(),
-            recently_evicted: BTreeMap::new(),
-            unknown_recipients: UnknownRecipients::default(),
-            introduced: BTreeMap::new(),
-            verified_proofs: VerifiedProofs::default(),
             leaving: None,
-            clock_ahead_of: None,
             notices: VecDeque::new(),
-            disk_problem: None,
-            instance: parts.instance.clone(),
-            is_copied: false,
-            facts_problem: None,
-            faults: Faults::default(),
             module_reports: Vec::new(),
-            records: Records::default(),
-            parsed_record_count: 0,
             staged: Arc::default(),
             committed: Arc::default(),
             pending_pings: BTreeMap::new(),
-            authorized: None,
-            driver_scopes: None,
-            capacity: fleet::initial_capacity(),
             engine: OwnEngine::NotSeen,
-            upgrade_progress: crate::upgrade::stored_progress(&parts.home),
-            awaited_restarts: BTreeSet::new(),
-            os: parts.host.os_name(),
+            transfers: Transfers::default(),
+            timers,
+            own_facts: OwnFacts::new(&parts),
+            member_history: MemberHistory::new(&parts),
+            key_use: KeyUse::new(&parts),
+            introductions: Introductions::default(),
+            secrets: SecretUpkeep::default(),
+            hosting: Hosting::new(),
+            upgrade: UpgradeState::new(&parts),
+            parsed: ParsedRecords::default(),
+            writes: WriteState::default(),
+            own_problems: OwnProblems::new(&parts),
             inbox,
             parts,
         };
@@ -412,17 +358,14 @@ impl Core {
         [
             self.parts.mesh.poll_timeout(),
             self.parts.gossip.poll_timeout(),
-            self.refresh_at,
-            self.export_at,
-            self.save_endpoints_at,
+            self.timers.next(),
             self.endpoint_tracker.scan_at,
             self.next_leave_check_at(),
-            Some(self.sync_at),
         ]
         .into_iter()
         .flatten()
         .min()
-        .unwrap_or(self.sync_at)
+        .unwrap_or_else(|| self.now() + SYNC_INTERVAL)
     }
 
     /// Runs the due timers, and records that the agent is not paused.
@@ -449,8 +392,7 @@ impl Core {
             let link_health = |address| self.parts.mesh.link_health(address, is_trusted);
             self.parts.gossip.handle_timeout(now, link_health);
         }
-        if self.refresh_at.is_some_and(|due| due <= now) {
-            self.refresh_at = None;
+        if self.timers.take_if_due(Timer::RefreshMembers, now) {
             self.refresh_members();
             self.publish_membership();
             self.wake_watchers();
@@ -460,19 +402,17 @@ impl Core {
             }
             self.refresh_delay = refresh_delay(self.now().since(now));
         }
-        if self.export_at.is_some_and(|due| due <= now) {
-            self.export_at = None;
+        if self.timers.take_if_due(Timer::ExportSettings, now) {
             self.export_settings();
         }
-        if self.save_endpoints_at.is_some_and(|due| due <= now) {
-            self.save_endpoints_at = None;
+        if self.timers.take_if_due(Timer::SaveEndpoints, now) {
             self.write_peer_cache();
         }
         if self.endpoint_tracker.scan_at.is_some_and(|due| due <= now) {
             self.scan_after_change();
         }
-        if self.sync_at <= now {
-            self.sync_at = now + SYNC_INTERVAL;
+        if self.timers.take_if_due(Timer::Sync, now) {
+            self.timers.schedule(Timer::Sync, now + SYNC_INTERVAL);
             self.sync_with_random_member();
             self.retry_storage();
             self.maintain_journal();
@@ -494,7 +434,7 @@ impl Core {
     }
 
     fn refresh_by(&mut self, due: Moment) {
-        self.refresh_at = Some(self.refresh_at.map_or(due, |earlier| earlier.min(due)));
+        self.timers.schedule(Timer::RefreshMembers, due);
     }
 
     /// Returns a pseudorandom index below `count`, which is not suitable for secrets. The constants
@@ -514,7 +454,7 @@ impl Core {
             CoreEvent::Notified(node, result) => self.handle_notify_finished(node, result),
             CoreEvent::Synced(node, synced) => self.handle_sync_finished(node, synced),
             CoreEvent::Exchanged(node) => self.handle_exchange_finished(node),
-            CoreEvent::NotAuthorized => self.authorized = None,
+            CoreEvent::NotAuthorized => self.secrets.retry_authorization(),
             CoreEvent::JoinDecided(join_request, response) => {
                 self.respond_to_join_request(join_request, &response);
             }

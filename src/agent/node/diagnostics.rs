@@ -182,7 +182,7 @@ impl Core {
                 MetricKind::Counter,
                 "Records of the document that this agent has parsed.",
             )
-            .with_sample(&[], count_to_sample_value(self.parsed_record_count)),
+            .with_sample(&[], count_to_sample_value(self.parsed.count())),
         ];
         let mut statuses =
             MetricFamily::new("raptor_members", MetricKind::Gauge, "Members by status.");

@@ -2,7 +2,7 @@
 //!
 //! A change is on disk before it is acknowledged or passed on.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,13 +19,15 @@ use serde_json::json;
 use crate::cluster::document::DocumentView;
 use crate::cluster::handle::ReplySender;
 use crate::node::storage::{StorageError, StorageResult};
+use crate::node::timers::Timer;
+use crate::node::transfers::UnsentUpdates;
 use crate::node::view::affects_secret_readers;
 use crate::node::{Core, CoreEvent};
 
 /// The largest push, in bytes. A member gets each push from all of its neighbours, so it pulls
 /// larger updates from just one of them. This also bounds the updates that wait for a slow
 /// neighbour.
-const PUSH_SIZE_MAX: usize = 32 * 1024;
+pub(super) const PUSH_SIZE_MAX: usize = 32 * 1024;
 
 /// The limits on the number and total size of writes that wait for the disk. Further changes are
 /// rejected.
@@ -52,27 +54,30 @@ pub struct PendingWrite {
     done: WriteCallback,
 }
 
-/// The updates that wait to be sent to one neighbour.
-#[derive(Debug)]
-pub enum UnsentUpdates {
-    Batches(Vec<Batch>),
-    /// The updates are too large to push, so the neighbour is told to pull them.
-    TooLarge,
-}
-
-impl UnsentUpdates {
-    fn add(&mut self, new: &[Batch]) {
-        let Self::Batches(batches) = self else { return };
-        if size(batches) + size(new) > PUSH_SIZE_MAX {
-            *self = Self::TooLarge;
-        } else {
-            batches.extend_from_slice(new);
-        }
-    }
-}
-
-fn size(batches: &[Batch]) -> usize {
+pub(super) fn size(batches: &[Batch]) -> usize {
     batches.iter().map(|batch| batch.bytes().len()).sum()
+}
+
+/// What keeps this member's writes from its disk and from other members.
+#[derive(Default)]
+pub(super) struct WriteState {
+    /// The writes that are not on disk yet, oldest first.
+    pending: VecDeque<PendingWrite>,
+    /// A member that does not accept this member's latest changes yet, because this machine's clock
+    /// is ahead.
+    clock_ahead_of: Option<NodeId>,
+    disk_problem: Option<StorageError>,
+}
+
+impl WriteState {
+    pub(super) fn is_idle(&self) -> bool {
+        self.pending.is_empty()
+    }
+
+    /// Returns why the disk rejects writes, if it does.
+    pub(super) fn disk_problem(&self) -> Option<&StorageError> {
+        self.disk_problem.as_ref()
+    }
 }
 
 impl Core {
@@ -116,8 +121,8 @@ impl Core {
     }
 
     fn check_backlog(&self) -> Result<(), AgentError> {
-        let bytes: usize = self.pending.iter().map(|write| write.bytes).sum();
-        if self.pending.len() < PENDING_COUNT_MAX && bytes < PENDING_SIZE_MAX {
+        let bytes: usize = self.writes.pending.iter().map(|write| write.bytes).sum();
+        if self.writes.pending.len() < PENDING_COUNT_MAX && bytes < PENDING_SIZE_MAX {
             return Ok(());
         }
         Err(AgentError::Unavailable("the disk is too slow; try again later".to_owned()))
@@ -129,7 +134,7 @@ impl Core {
     fn check_source(&self, source: NodeId) -> Result<(), AgentError> {
         let document = self.document_members();
         let members = &document.members;
-        let introduced = self.introduced.get(&source);
+        let introduced = self.introductions.trusted.get(&source);
         let is_introduced = introduced.is_some_and(|trust| !trust.is_evicted(source, document));
         if members.contains_key(&source) || is_introduced || !members.contains_key(&self.me()) {
             return Ok(());
@@ -215,7 +220,7 @@ impl Core {
         // Even an empty write is queued, because its result may depend on a write that still waits
         // for the disk.
         if self.parts.storage.append(batches.clone()) {
-            self.pending.push_back(PendingWrite {
+            self.writes.pending.push_back(PendingWrite {
                 bytes: size(&batches),
                 batches,
                 attempt: self.parts.storage.current_attempt(),
@@ -226,7 +231,7 @@ impl Core {
         } else {
             self.parts.document.roll_back_unsaved();
             self.update_staged_document();
-            self.disk_problem = Some(StorageError::ThreadCrashed);
+            self.writes.disk_problem = Some(StorageError::ThreadCrashed);
             done(self, Err(AgentError::Bug(StorageError::ThreadCrashed.to_string())));
         }
     }
@@ -234,7 +239,7 @@ impl Core {
     /// Rewrites the document after a disk failure, so that a repaired disk is noticed even without
     /// a new change.
     pub(crate) fn retry_storage(&mut self) {
-        if self.disk_problem.is_some() && self.pending.is_empty() {
+        if self.writes.disk_problem.is_some() && self.writes.pending.is_empty() {
             self.rewrite();
         }
     }
@@ -246,14 +251,14 @@ impl Core {
 
     /// Handles a result from the storage thread.
     pub fn handle_storage_result(&mut self, stored: StorageResult) {
-        let had_problem = self.disk_problem.is_some();
+        let had_problem = self.writes.disk_problem.is_some();
         match stored {
-            StorageResult::Rewritten(outcome) => self.disk_problem = outcome.err(),
+            StorageResult::Rewritten(outcome) => self.writes.disk_problem = outcome.err(),
             StorageResult::Appended { outcome, is_rewrite_due } => {
                 self.appended(outcome, is_rewrite_due);
             }
         }
-        if had_problem != self.disk_problem.is_some() {
+        if had_problem != self.writes.disk_problem.is_some() {
             self.publish_problems();
         }
         self.drain_outputs();
@@ -262,8 +267,8 @@ impl Core {
     /// Handles the storage thread's `outcome` for the oldest pending write: commits the write, or
     /// rolls the document back if the disk has rejected it.
     fn appended(&mut self, outcome: Result<(), StorageError>, is_rewrite_due: bool) {
-        let Some(write) = self.pending.pop_front() else { return };
-        self.disk_problem = outcome.as_ref().err().cloned();
+        let Some(write) = self.writes.pending.pop_front() else { return };
+        self.writes.disk_problem = outcome.as_ref().err().cloned();
         let previous = Arc::clone(&self.committed);
         let done = match outcome {
             Ok(()) => {
@@ -308,18 +313,14 @@ impl Core {
             return;
         }
         for node in self.neighbours().into_iter().filter(|node| Some(*node) != source) {
-            self.outbox.entry(node).or_insert(UnsentUpdates::Batches(Vec::new())).add(batches);
+            self.transfers.unsent_to(node).add(batches);
             self.push_to(node);
         }
     }
 
     /// Sends the queued updates to `node`, one message at a time.
     fn push_to(&mut self, node: NodeId) {
-        if self.pushing.contains(&node) {
-            return;
-        }
-        let Some(outgoing) = self.outbox.remove(&node) else { return };
-        self.pushing.insert(node);
+        let Some(outgoing) = self.transfers.begin_push(node) else { return };
 
         let client = self.client.clone();
         let inbox = self.inbox.clone();
@@ -359,18 +360,18 @@ impl Core {
     /// Marks the message to `node` as finished, and sends the updates that were queued in the
     /// meantime.
     fn finish_push(&mut self, node: NodeId) {
-        self.pushing.remove(&node);
+        self.transfers.end_push(node);
         self.push_to(node);
     }
 
     /// Records whether `node` has deferred updates because they are dated too far ahead of its
     /// clock.
     pub(crate) fn record_deferred_updates(&mut self, node: NodeId, ahead: usize) {
-        self.clock_ahead_of = if ahead > 0 { Some(node) } else { None };
+        self.writes.clock_ahead_of = if ahead > 0 { Some(node) } else { None };
     }
 
     pub(crate) fn dated_ahead_problem(&self) -> Option<Problem> {
-        let other = self.name_of(self.clock_ahead_of?);
+        let other = self.name_of(self.writes.clock_ahead_of?);
         Some(MemberCondition::ChangesDatedAhead { other: &other.to_string() }.on(&self.own_name()))
     }
 
@@ -384,7 +385,7 @@ impl Core {
         }
         match self.parts.document.redate_future_batches(&self.parts.key, now) {
             Ok(true) => {
-                self.clock_ahead_of = None;
+                self.writes.clock_ahead_of = None;
                 self.update_staged_document();
                 self.commit_view(Arc::clone(&self.staged));
                 self.rewrite();
@@ -441,7 +442,7 @@ impl Core {
 
     pub(crate) fn export_settings_soon(&mut self) {
         let due = self.now() + EXPORT_DELAY;
-        self.export_at.get_or_insert(due);
+        self.timers.schedule(Timer::ExportSettings, due);
     }
 
     /// Saves the settings for the next agent, which needs them before it can open the document.

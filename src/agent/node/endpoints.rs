@@ -17,6 +17,7 @@ use raptor_model::{Moment, Name, NatKind, NodeId, Status};
 use crate::cluster::handle::ReplySender;
 use crate::host::Socket;
 use crate::net::port_mapping::{MappingError, MappingReport};
+use crate::node::timers::Timer;
 use crate::node::{Core, storage};
 
 /// The minimum time between two announcements of this machine's public addresses. Each announcement
@@ -298,9 +299,7 @@ impl Core {
     }
 
     fn schedule_peer_cache(&mut self) {
-        if self.save_endpoints_at.is_none() {
-            self.save_endpoints_at = Some(self.now() + SAVE_DELAY);
-        }
+        self.timers.schedule(Timer::SaveEndpoints, self.now() + SAVE_DELAY);
     }
 
     pub(crate) fn write_peer_cache(&mut self) {

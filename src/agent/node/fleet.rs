@@ -74,6 +74,20 @@ fn with_last_copies(
     data
 }
 
+/// Which machines this member can create.
+pub(super) struct Hosting {
+    /// The compute types whose driver works on this machine, each with the account or host whose
+    /// machines it sees. `None` before the first check.
+    driver_scopes: Option<BTreeMap<String, String>>,
+    capacity: MachineHostingCapacity,
+}
+
+impl Hosting {
+    pub(super) fn new() -> Self {
+        Self { driver_scopes: None, capacity: initial_capacity() }
+    }
+}
+
 impl Core {
     /// Describes each member of the committed document, from its record, its facts and its gossip
     /// status.
@@ -258,7 +272,7 @@ impl Core {
         if !self.is_ready() || !members.contains_key(&self.me()) {
             return Some(not_synced_error().to_string());
         }
-        if let Some(error) = &self.disk_problem {
+        if let Some(error) = self.writes.disk_problem() {
             return Some(format!("changes cannot be saved to disk: {}", format_error_chain(error)));
         }
 
@@ -330,17 +344,17 @@ impl Core {
         is_complete: bool,
     ) {
         let is_checking = !is_complete;
-        if self.driver_scopes.as_ref() != Some(&driver_scopes)
-            || self.capacity.is_checking_drivers != is_checking
+        if self.hosting.driver_scopes.as_ref() != Some(&driver_scopes)
+            || self.hosting.capacity.is_checking_drivers != is_checking
         {
-            self.driver_scopes = Some(driver_scopes);
-            self.capacity.is_checking_drivers = is_checking;
+            self.hosting.driver_scopes = Some(driver_scopes);
+            self.hosting.capacity.is_checking_drivers = is_checking;
             self.refresh_members_soon();
         }
     }
 
     pub(crate) fn set_lacks_consent(&mut self, compute_type: String, lacks: bool) {
-        let types = &mut self.capacity.unprivileged_types;
+        let types = &mut self.hosting.capacity.unprivileged_types;
         let has_changed =
             if lacks { types.insert(compute_type) } else { types.remove(&compute_type) };
         if has_changed {
@@ -350,8 +364,8 @@ impl Core {
 
     pub(crate) fn set_spare_state(&mut self, name: String, state: Option<SpareState>) {
         let previous = match state {
-            Some(state) => self.capacity.spare_hosts.insert(name, state),
-            None => self.capacity.spare_hosts.remove(&name),
+            Some(state) => self.hosting.capacity.spare_hosts.insert(name, state),
+            None => self.hosting.capacity.spare_hosts.remove(&name),
         };
         if previous != state {
             self.refresh_members_soon();
@@ -360,9 +374,9 @@ impl Core {
 
     pub(crate) fn fleet_facts(&self) -> serde_json::Map<String, Value> {
         let mut facts = serde_json::Map::new();
-        if let Some(driver_scopes) = &self.driver_scopes {
+        if let Some(driver_scopes) = &self.hosting.driver_scopes {
             facts.insert(DRIVES.to_owned(), json!(driver_scopes));
-            facts.insert(CAPACITY.to_owned(), json!(self.capacity));
+            facts.insert(CAPACITY.to_owned(), json!(self.hosting.capacity));
         }
         if self.announces_restart() {
             facts.insert(IS_RESTARTING.to_owned(), json!(true));
@@ -381,7 +395,7 @@ impl Core {
             self.accept_facts(),
         ];
         facts.extend(optional_facts.into_iter().flatten());
-        facts.insert(AGENT_INSTANCE_KEY.to_owned(), json!(self.instance));
+        facts.insert(AGENT_INSTANCE_KEY.to_owned(), json!(self.key_use.instance()));
         facts.extend([root_fact(), self.upgrade_facts()]);
         facts
     }
@@ -420,7 +434,7 @@ pub(super) fn is_restarting(facts: &Facts) -> bool {
 /// Returns this member's capacity for hosting other machines, before any driver has been checked.
 /// Those machines may use half of the memory, which leaves the other half for the member's own
 /// tasks.
-pub(super) fn initial_capacity() -> MachineHostingCapacity {
+fn initial_capacity() -> MachineHostingCapacity {
     MachineHostingCapacity {
         guest_memory_bytes: total_memory().map_or(0, |bytes| bytes / 2),
         ..MachineHostingCapacity::default()

@@ -234,17 +234,25 @@ impl Introduced {
     }
 }
 
+/// The members that this machine trusts by a proof, and not by the document.
+#[derive(Default)]
+pub(super) struct Introductions {
+    /// The members that are trusted although the document does not list them yet.
+    pub(super) trusted: BTreeMap<NodeId, Introduced>,
+    verified_proofs: VerifiedProofs,
+}
+
 impl Core {
     /// Handles a part of the introduction of `sender`, and dials `sender` at `source` once its
     /// admission is proved.
     pub(crate) fn receive_introduction(&mut self, sender: NodeId, source: SocketAddr, part: &[u8]) {
-        let mut proofs = std::mem::take(&mut self.verified_proofs);
+        let mut proofs = std::mem::take(&mut self.introductions.verified_proofs);
         let standing = |node| self.standing_of(node);
         proofs.add(part, self.parts.genesis.cluster_id(), &standing);
         let added_at = proofs.admitted_at(sender, &standing);
-        self.verified_proofs = proofs;
+        self.introductions.verified_proofs = proofs;
 
-        if added_at.is_some() && !self.introduced.contains_key(&sender) {
+        if added_at.is_some() && !self.introductions.trusted.contains_key(&sender) {
             tracing::info!(node = %sender.short(), "a member that was admitted meanwhile has introduced itself");
             self.trust_for_a_while(BootstrapPeer { id: sender, endpoints: vec![source] }, added_at);
             self.refresh_members_soon();
@@ -274,9 +282,9 @@ impl Core {
     /// the time of its admission, if the peer has proved that.
     pub(super) fn trust_for_a_while(&mut self, peer: BootstrapPeer, added_at: Option<Timestamp>) {
         let until = self.now() + INTRODUCED_FOR;
-        self.introduced.insert(peer.id, Introduced { until, added_at });
-        if self.introduced.len() > BOOTSTRAP_PEERS_MAX {
-            self.introduced.pop_first();
+        self.introductions.trusted.insert(peer.id, Introduced { until, added_at });
+        if self.introductions.trusted.len() > BOOTSTRAP_PEERS_MAX {
+            self.introductions.trusted.pop_first();
         }
 
         let known = &mut self.parts.file.peers;

@@ -19,7 +19,7 @@ impl Core {
     pub(crate) fn correct_ipv4_addresses(&mut self) {
         let document = self.document_members();
         let me = self.me();
-        if document.ipv4.corrections.is_empty() || self.disk_problem.is_some() {
+        if document.ipv4.corrections.is_empty() || self.writes.disk_problem().is_some() {
             return;
         }
 

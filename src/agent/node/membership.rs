@@ -21,10 +21,12 @@ use raptor_sys::clock::wall_clock;
 
 use crate::cluster::document::MemberSelectionAttributes;
 use crate::cluster::faults::Subsystem;
-use crate::node::eviction_notice;
+use crate::node::contacts::LostContacts;
 use crate::node::fleet::is_restarting;
 use crate::node::introduction::{Introduced, own_introduction};
+use crate::node::timers::Timer;
 use crate::node::{Core, StopReason};
+use crate::node::{CoreParts, eviction_notice};
 
 /// How long members keep talking to a member after its eviction. In that time, the evicted member
 /// learns of its eviction, and hands the gossip facts of all members to its neighbours, which may
@@ -42,6 +44,46 @@ pub(super) const AGENT_INSTANCE_KEY: &str = "instance";
 
 /// The key in a member's facts that is set if [`Member::is_rootless`] is true.
 const ROOTLESS: &str = "rootless";
+
+/// The state of the facts that this member gossips.
+pub(super) struct OwnFacts {
+    version: u64,
+    /// Whether this member must gossip its facts again, because other members still have the facts
+    /// of another run of this agent.
+    is_outdated: bool,
+    rejection: Option<String>,
+    os: String,
+}
+
+impl OwnFacts {
+    pub(super) fn new(parts: &CoreParts) -> Self {
+        Self { version: 0, is_outdated: false, rejection: None, os: parts.host.os_name() }
+    }
+
+    /// Returns why the facts cannot be gossiped, if they cannot.
+    pub(super) fn rejection(&self) -> Option<&str> {
+        self.rejection.as_deref()
+    }
+}
+
+/// What this agent remembers of members that it cannot see now.
+pub(super) struct MemberHistory {
+    /// The members that existed before this agent started.
+    at_start: BTreeSet<NodeId>,
+    pub(super) contacts: LostContacts,
+    /// The evicted members that are still contacted, each with the end of its grace period.
+    pub(super) recently_evicted: BTreeMap<NodeId, Moment>,
+}
+
+impl MemberHistory {
+    pub(super) fn new(parts: &CoreParts) -> Self {
+        Self {
+            at_start: parts.saved_endpoints.keys().copied().collect(),
+            contacts: LostContacts::default(),
+            recently_evicted: BTreeMap::new(),
+        }
+    }
+}
 
 impl Core {
     /// Updates mesh, gossip and streams with the members and their facts.
@@ -65,8 +107,11 @@ impl Core {
             .iter()
             .map(|(node, admission)| (*node, admission.endpoints.clone()))
             .collect();
-        let evicted =
-            self.introduced.iter().filter(|(node, trust)| trust.is_evicted(**node, document));
+        let evicted = self
+            .introductions
+            .trusted
+            .iter()
+            .filter(|(node, trust)| trust.is_evicted(**node, document));
         let evicted: BTreeSet<NodeId> = evicted.map(|(node, _)| *node).collect();
         let introduction = own_introduction(me, document);
         let invitations = self.invitations();
@@ -81,11 +126,13 @@ impl Core {
             roles.insert(me, Role::Full);
         }
 
-        self.introduced.retain(|node, trust| trust.until > now && !evicted.contains(node));
-        for (node, Introduced { until, .. }) in &self.introduced {
+        self.introductions
+            .trusted
+            .retain(|node, trust| trust.until > now && !evicted.contains(node));
+        for (node, Introduced { until, .. }) in &self.introductions.trusted {
             roles.entry(*node).or_insert(Role::Worker);
             peers.entry(*node).or_default();
-            self.refresh_at = Some(self.refresh_at.map_or(*until, |due| due.min(*until)));
+            self.timers.schedule(Timer::RefreshMembers, *until);
         }
 
         // After a restart there are no facts yet, so use the first known addresses.
@@ -97,16 +144,16 @@ impl Core {
 
         self.keep_evicted_neighbours();
         // A thief gets no grace period, only the eviction notice.
-        let mut recent = std::mem::take(&mut self.recently_evicted);
+        let mut recent = std::mem::take(&mut self.member_history.recently_evicted);
         let evicted = &self.document_members().evicted;
         recent.retain(|node, until| {
             *until > now && evicted.get(node).is_none_or(|member| !member.stolen)
         });
-        self.recently_evicted = recent;
-        for (node, until) in &self.recently_evicted {
+        self.member_history.recently_evicted = recent;
+        for (node, until) in &self.member_history.recently_evicted {
             roles.entry(*node).or_insert(Role::Worker);
             peers.entry(*node).or_default();
-            self.refresh_at = Some(self.refresh_at.map_or(*until, |due| due.min(*until)));
+            self.timers.schedule(Timer::RefreshMembers, *until);
         }
 
         self.publish_facts();
@@ -142,7 +189,8 @@ impl Core {
     fn keep_evicted_neighbours(&mut self) {
         let is_new = |node: &NodeId| {
             // Gossip forgets a member after its grace period, so the period does not start twice.
-            self.parts.gossip.status(*node).is_some() && !self.recently_evicted.contains_key(node)
+            self.parts.gossip.status(*node).is_some()
+                && !self.member_history.recently_evicted.contains_key(node)
         };
         let evicted = self.document_members().evicted.keys().copied();
         let leaving: Vec<NodeId> = evicted.filter(is_new).collect();
@@ -153,7 +201,7 @@ impl Core {
         let neighbours = self.neighbours();
         let until = self.now() + EVICTION_GRACE;
         let leaving = leaving.into_iter().filter(|node| neighbours.contains(node));
-        self.recently_evicted.extend(leaving.map(|node| (node, until)));
+        self.member_history.recently_evicted.extend(leaving.map(|node| (node, until)));
     }
 
     /// Returns the public keys of the tickets that this member accepts join requests for.
@@ -204,7 +252,7 @@ impl Core {
         let description = &file.description;
         let mut facts = Facts {
             node: me,
-            version: self.facts_version,
+            version: self.own_facts.version,
             name: self.own_name(),
             build: raptor_model::RELEASE_VERSION.to_owned(),
             protocol: PROTOCOL,
@@ -217,7 +265,7 @@ impl Core {
             parent: self.leaf_parent(),
             ssh_port: description.ssh_port,
             ssh_user: description.ssh_user.clone(),
-            os: self.os.clone(),
+            os: self.own_facts.os.clone(),
             arch: std::env::consts::ARCH.to_owned(),
             joined_at: file.joined_at.unwrap_or(self.started_at),
             started_at: self.started_at,
@@ -230,20 +278,21 @@ impl Core {
             facts.rest.insert(ROOTLESS.to_owned(), true.into());
         }
         facts.rest.extend(self.link_local_facts());
-        if last == Some(&facts) && !self.facts_outdated {
+        if last == Some(&facts) && !self.own_facts.is_outdated {
             return;
         }
 
-        self.facts_version = wall_clock().as_millis().max(self.facts_version.saturating_add(1));
-        facts.version = self.facts_version;
-        self.facts_outdated = false;
+        self.own_facts.version =
+            wall_clock().as_millis().max(self.own_facts.version.saturating_add(1));
+        facts.version = self.own_facts.version;
+        self.own_facts.is_outdated = false;
         match SignedFacts::sign(&facts, &self.parts.key) {
             Ok(signed) => {
-                self.facts_problem = None;
+                self.own_facts.rejection = None;
                 let now = self.now();
                 self.parts.gossip.set_own_facts(now, &signed);
             }
-            Err(error) => self.facts_problem = Some(error.to_string()),
+            Err(error) => self.own_facts.rejection = Some(error.to_string()),
         }
     }
 
@@ -263,7 +312,7 @@ impl Core {
     /// agent started counts as failed instead of booting.
     pub(crate) fn status_of(&self, node: NodeId) -> Option<Status> {
         let status = self.parts.gossip.status(node)?;
-        if self.awaited_restarts.contains(&node) {
+        if self.upgrade.awaits_restart_of(node) {
             return Some(Status::Suspect);
         }
         let is_missing = status == Status::Booting
@@ -274,7 +323,7 @@ impl Core {
 
     /// Returns whether this member knew `node` when its agent started, or joined after `node` did.
     fn has_run_before(&self, node: NodeId) -> bool {
-        if self.members_at_start.contains(&node) {
+        if self.member_history.at_start.contains(&node) {
             return true;
         }
 
@@ -310,7 +359,7 @@ impl Core {
                     status: if *node == me { Some(Status::Alive) } else { self.status_of(*node) },
                     facts,
                     restarting_for: if facts.is_some_and(is_restarting) { since } else { None },
-                    last_seen_at: self.contacts.lost_at(*node),
+                    last_seen_at: self.member_history.contacts.lost_at(*node),
                     via: route.map(|route| route.first_hop).filter(|hop| hop != node),
                     rtt_ms: route.map(|route| route.rtt_ms),
                 };

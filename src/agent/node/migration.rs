@@ -65,7 +65,7 @@ impl Core {
             return;
         }
         self.refresh_by(self.now() + RETRY_INTERVAL);
-        if !self.is_ready() || self.disk_problem.is_some() {
+        if !self.is_ready() || self.writes.disk_problem().is_some() {
             return;
         }
 

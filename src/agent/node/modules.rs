@@ -112,7 +112,7 @@ impl Core {
             changes.extend(data_change(&field, recorded, reports, is_full));
         }
 
-        if !changes.is_empty() && self.disk_problem.is_none() {
+        if !changes.is_empty() && self.writes.disk_problem().is_none() {
             self.write_correction("note the data of a module", &changes);
         }
     }

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use bytes::Bytes;
 use raptor_mesh::gossip::GossipOutput;
 use raptor_mesh::tun::address_protection::PortsOpenToContainers;
-use raptor_mesh::{AgentProtocol, ControlEvent, Endpoint, MeshOutput, SendError, TrustPolicy};
+use raptor_mesh::{AgentProtocol, ControlEvent, Endpoint, MeshOutput, SendError, TrustPolicy as _};
 use raptor_model::NodeId;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::task::spawn;
@@ -214,7 +214,7 @@ impl Core {
                 MeshOutput::LinkUp(node) => self.link_up(node),
                 MeshOutput::LinkDown(node) => {
                     tracing::info!(node = %node.short(), "link down");
-                    if self.recently_evicted.remove(&node).is_some() {
+                    if self.member_history.recently_evicted.remove(&node).is_some() {
                         self.refresh_members_soon();
                     }
                     self.check_observed_addresses();
@@ -270,7 +270,7 @@ impl Core {
                 }
                 GossipOutput::StatusChanged { node, status } => {
                     tracing::info!(node = %node.short(), %status, "status");
-                    self.contacts.record(node, status, wall_clock());
+                    self.member_history.contacts.record(node, status, wall_clock());
                     self.refresh_members_soon();
                 }
                 GossipOutput::FactsChanged { node, has_restarted } => {
@@ -294,7 +294,7 @@ impl Core {
         let now = self.now();
         self.parts.gossip.contact_member(now, node);
         // An exchange over the previous link gets no response, and its timeout is long.
-        self.exchanging.remove(&node);
+        self.transfers.end_exchange(node);
         self.client.replace_connection(node);
         self.exchange_with(node);
         self.sync_with(node);
@@ -302,7 +302,7 @@ impl Core {
 
     /// Starts a gossip exchange, unless there is one with `node` already.
     pub(crate) fn exchange_with(&mut self, node: NodeId) {
-        if !self.exchanging.insert(node) {
+        if !self.transfers.begin_exchange(node) {
             return;
         }
         self.add_new_members();
@@ -329,11 +329,9 @@ impl Core {
     /// Starts a document sync with `node`. If a sync is already running, another follows it,
     /// because the running sync may have missed the latest changes.
     pub(crate) fn sync_with(&mut self, node: NodeId) {
-        if let Some(once_more) = self.syncing.get_mut(&node) {
-            *once_more = true;
+        if !self.transfers.begin_sync(node) {
             return;
         }
-        self.syncing.insert(node, false);
 
         let client = self.client.clone();
         let inbox = self.inbox.clone();
@@ -360,7 +358,7 @@ impl Core {
             }
         }
 
-        if self.syncing.remove(&node) == Some(true) {
+        if self.transfers.end_sync(node) {
             return self.sync_with(node);
         }
         self.send_last_facts(node);

@@ -18,8 +18,22 @@ use raptor_sys::clock::wall_clock;
 use crate::cluster::document::DocumentView;
 use crate::cluster::faults::{FAULTS_KEY, Faults, Subsystem};
 use crate::ingress::{certificates, logins};
+use crate::monitors::panics::LastPanic;
 use crate::net::port_mapping::MappingError;
-use crate::node::Core;
+use crate::node::{Core, CoreParts};
+
+/// What is wrong with this member, as it tells the others.
+pub(super) struct OwnProblems {
+    /// The faults that features have announced, which this member publishes in its facts.
+    faults: Faults,
+    last_panic: Option<LastPanic>,
+}
+
+impl OwnProblems {
+    pub(super) fn new(parts: &CoreParts) -> Self {
+        Self { faults: Faults::default(), last_panic: LastPanic::read(&parts.home) }
+    }
+}
 
 impl Core {
     pub(crate) fn set_faults(
@@ -27,7 +41,7 @@ impl Core {
         subsystem: Subsystem,
         faults: impl IntoIterator<Item = Fault>,
     ) {
-        if self.faults.set(subsystem, faults) {
+        if self.own_problems.faults.set(subsystem, faults) {
             self.refresh_members_soon();
         }
     }
@@ -52,11 +66,11 @@ impl Core {
 
     /// Returns the faults that features have announced, and those that the event loop sees itself.
     pub(crate) fn own_faults(&self) -> Faults {
-        let mut faults = self.faults.clone();
+        let mut faults = self.own_problems.faults.clone();
 
         // Only the root cause: the names of files differ each time, and new facts go to all
         // members.
-        let cause = self.disk_problem.as_ref().map(|error| innermost_message(error));
+        let cause = self.writes.disk_problem().map(|error| innermost_message(error));
         faults.set(Subsystem::Document, cause.map(|cause| Fault::ChangesNotSaved { cause }));
 
         faults.set(Subsystem::Interface, self.parts.interface.faults());
@@ -65,7 +79,7 @@ impl Core {
         faults.set(Subsystem::Https, self.parts.features.https_problems.borrow().clone());
         faults.set(
             Subsystem::Panic,
-            self.last_panic.as_ref().and_then(|panic| panic.fault(wall_clock())),
+            self.own_problems.last_panic.as_ref().and_then(|panic| panic.fault(wall_clock())),
         );
         if self.parts.gossip.is_flapping(self.now()) {
             faults.set(Subsystem::Flapping, [Fault::Flapping]);
@@ -142,7 +156,7 @@ impl Core {
         let name = self.own_name();
         let mut problems = Vec::new();
 
-        if self.is_copied {
+        if self.key_use.is_copied() {
             problems.push(MemberCondition::KeyCopied.on(&name));
         }
 
@@ -162,7 +176,7 @@ impl Core {
         let name = self.own_name();
         let mut problems = Vec::new();
 
-        if let Some(cause) = &self.facts_problem {
+        if let Some(cause) = self.own_facts.rejection() {
             problems.push(MemberCondition::FactsRejected { cause }.on(&name));
         }
         if !self.is_ready() {

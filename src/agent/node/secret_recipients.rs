@@ -12,7 +12,9 @@ use raptor_api::error::format_error_chain;
 use raptor_machines::cluster_key;
 use raptor_machines::ssh::InstallPaths;
 use raptor_model::{FieldChange, Member, NodeId, SecretRecords};
-use raptor_planner::machines::{RecipientCandidate, Recipients, Rewrap, is_existing_host};
+use raptor_planner::machines::{
+    RecipientCandidate, Recipients, Rewrap, UnknownRecipients, is_existing_host,
+};
 use raptor_planner::secret_recipients::{choose_rewrap_writer, due_rewraps};
 use raptor_store::secrets::{AgeRecipient, Decryptor, SealError, seal_key};
 use raptor_sys::clock::{self, wall_clock};
@@ -29,6 +31,23 @@ enum RewrapError {
     Random(#[from] clock::RandomError),
 }
 
+/// The state of the periodic work on secrets and SSH keys.
+#[derive(Default)]
+pub(super) struct SecretUpkeep {
+    /// The recipients of secrets that have no member record in the document.
+    unknown_recipients: UnknownRecipients,
+    /// The cluster's SSH key and the revoked keys that were last applied to `authorized_keys`, or
+    /// are being applied. This avoids repeating an unchanged update.
+    authorized: Option<String>,
+}
+
+impl SecretUpkeep {
+    /// Makes the next round install the SSH keys again.
+    pub(super) fn retry_authorization(&mut self) {
+        self.authorized = None;
+    }
+}
+
 impl Core {
     /// Re-encrypts the keys of the secrets whose recipients have changed, if this member is
     /// assigned to do so.
@@ -41,7 +60,7 @@ impl Core {
 
         self.refresh_authorized_keys(&secrets);
         let is_member = self.document_members().members.contains_key(&me);
-        if secrets.is_empty() || !is_member || self.disk_problem.is_some() {
+        if secrets.is_empty() || !is_member || self.writes.disk_problem().is_some() {
             return;
         }
 
@@ -66,7 +85,7 @@ impl Core {
     /// count as lost. Schedules a refresh for when the next recipient will count as lost.
     fn lost_recipients(&mut self, secrets: &SecretRecords) -> BTreeSet<NodeId> {
         let now = self.now();
-        let mut unknown = std::mem::take(&mut self.unknown_recipients);
+        let mut unknown = std::mem::take(&mut self.secrets.unknown_recipients);
         let document = self.document_members();
         let lost = unknown.update(now, secrets, |node| {
             document.members.contains_key(node) || document.evicted.contains_key(node)
@@ -74,7 +93,7 @@ impl Core {
         if let Some(due) = unknown.next_timeout(now) {
             self.refresh_by(due);
         }
-        self.unknown_recipients = unknown;
+        self.secrets.unknown_recipients = unknown;
         lost
     }
 
@@ -182,7 +201,7 @@ impl Core {
         let line = line.to_owned();
         let revoked = revoked.join("\n");
         let wanted = Some(format!("{line}\n{revoked}"));
-        if std::mem::replace(&mut self.authorized, wanted.clone()) == wanted {
+        if std::mem::replace(&mut self.secrets.authorized, wanted.clone()) == wanted {
             return;
         }
 

@@ -53,7 +53,7 @@ impl Core {
     /// full member also records those of the workers.
     pub(super) fn record_engines(&mut self) {
         let me = self.me();
-        if !self.own_role().may(Purpose::WriteDocument) || self.disk_problem.is_some() {
+        if !self.own_role().may(Purpose::WriteDocument) || self.writes.disk_problem().is_some() {
             return;
         }
         let others = self.other_alive_members();

@@ -1,7 +1,7 @@
 //! Publishes the progress of upgrades, and keeps the document readable for members of older
 //! versions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_api::AgentError;
@@ -18,8 +18,8 @@ use serde_json::{Value, json};
 
 use crate::cluster::faults::Subsystem;
 use crate::cluster::observations::UpgradeObservation;
-use crate::node::Core;
 use crate::node::workers::accept_config_of;
+use crate::node::{Core, CoreParts};
 
 /// The key in a member's facts that holds its [`UpgradeProgress`].
 const UPGRADE: &str = "upgrade";
@@ -31,15 +31,36 @@ const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The maximum number of characters that are shown of a text from a member's facts.
 const TEXT_LENGTH_MAX: usize = 400;
 
+/// This member's part in an upgrade.
+pub(super) struct UpgradeState {
+    /// The members that are restarting for an upgrade. They count as suspect, although gossip has
+    /// declared them dead.
+    awaited_restarts: BTreeSet<NodeId>,
+    progress: UpgradeProgress,
+}
+
+impl UpgradeState {
+    pub(super) fn new(parts: &CoreParts) -> Self {
+        Self {
+            awaited_restarts: BTreeSet::new(),
+            progress: crate::upgrade::stored_progress(&parts.home),
+        }
+    }
+
+    pub(super) fn awaits_restart_of(&self, node: NodeId) -> bool {
+        self.awaited_restarts.contains(&node)
+    }
+}
+
 impl Core {
     pub(crate) fn upgrade_facts(&self) -> (String, Value) {
-        (UPGRADE.to_owned(), json!(self.upgrade_progress))
+        (UPGRADE.to_owned(), json!(self.upgrade.progress))
     }
 
     pub(crate) fn set_upgrade_progress(&mut self, progress: UpgradeProgress) {
         let progress = UpgradeProgress { reason: sanitize(&progress.reason), ..progress };
-        if self.upgrade_progress != progress {
-            self.upgrade_progress = progress;
+        if self.upgrade.progress != progress {
+            self.upgrade.progress = progress;
             self.refresh_members_soon();
         }
     }
@@ -102,7 +123,7 @@ impl Core {
     pub(crate) fn record_upgrade_restarts(&mut self) {
         let now = self.now();
         let gossip = &self.parts.gossip;
-        self.awaited_restarts.clear();
+        self.upgrade.awaited_restarts.clear();
         if self.committed.upgrade.is_none() {
             return;
         }
@@ -111,10 +132,10 @@ impl Core {
                 && now.since(since) < RESTART_GRACE
                 && gossip.facts(node).is_some_and(is_switching_binary)
             {
-                self.awaited_restarts.insert(node);
+                self.upgrade.awaited_restarts.insert(node);
             }
         }
-        if !self.awaited_restarts.is_empty() {
+        if !self.upgrade.awaited_restarts.is_empty() {
             self.refresh_by(now + RESTART_POLL_INTERVAL);
         }
     }

@@ -11,11 +11,26 @@ use std::sync::Arc;
 use raptor_model::Status;
 use raptor_model::exposure::MemberNetwork;
 use raptor_model::gateway::GatewayNetwork;
+use raptor_store::document::Records;
 use raptor_sys::os::has_cap_net_admin;
 
 use crate::cluster::document::{DocumentMembers, DocumentView};
 use crate::cluster::faults::Subsystem;
 use crate::node::Core;
+
+/// The records from which the staged view is derived.
+#[derive(Default)]
+pub(super) struct ParsedRecords {
+    records: Records,
+    /// How many records this agent has parsed since it started.
+    count: u64,
+}
+
+impl ParsedRecords {
+    pub(super) fn count(&self) -> u64 {
+        self.count
+    }
+}
 
 impl Core {
     /// Returns the members in the staged document, which includes the writes that wait for the
@@ -27,10 +42,10 @@ impl Core {
     /// Parses what has changed in the document, and makes the result the staged state.
     pub(crate) fn update_staged_document(&mut self) {
         let changes = self.parts.document.take_changes();
-        self.parsed_record_count += self.records.update(&self.parts.document, &changes);
+        self.parsed.count += self.parsed.records.update(&self.parts.document, &changes);
 
         let mut next = DocumentView::clone(&self.staged);
-        next.update(&self.parts.document, &self.records, &changes);
+        next.update(&self.parts.document, &self.parsed.records, &changes);
         if affects_membership(&self.staged, &next) {
             self.refresh_members_soon();
         }

@@ -197,7 +197,7 @@ impl Core {
         // Stay in contact for a grace period, so that the member learns of its eviction from the
         // document.
         if member.id != self.me() {
-            self.recently_evicted.insert(member.id, self.now() + EVICTION_GRACE);
+            self.member_history.recently_evicted.insert(member.id, self.now() + EVICTION_GRACE);
         }
 
         let record = fields::member(member.id);

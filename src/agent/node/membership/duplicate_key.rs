@@ -6,7 +6,7 @@ use raptor_model::{Facts, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::node::membership::AGENT_INSTANCE_KEY;
-use crate::node::{Core, StopReason};
+use crate::node::{Core, CoreParts, StopReason};
 
 /// The graceful stop. Before it closes its links, the agent hands its state to its neighbours,
 /// because a member that joined through this member may know no other.
@@ -45,6 +45,27 @@ impl AgentInstance {
     }
 }
 
+/// Tells this run of the agent from a copy of the machine.
+pub(in crate::node) struct KeyUse {
+    instance: AgentInstance,
+    /// Whether another machine with the same key was seen.
+    is_copied: bool,
+}
+
+impl KeyUse {
+    pub(in crate::node) fn new(parts: &CoreParts) -> Self {
+        Self { instance: parts.instance.clone(), is_copied: false }
+    }
+
+    pub(in crate::node) fn instance(&self) -> &AgentInstance {
+        &self.instance
+    }
+
+    pub(in crate::node) fn is_copied(&self) -> bool {
+        self.is_copied
+    }
+}
+
 impl Core {
     /// Handles facts that are signed with this machine's key, but are not the latest facts of this
     /// run. They come from an earlier run or from a copy of this machine.
@@ -54,19 +75,20 @@ impl Core {
             .get(AGENT_INSTANCE_KEY)
             .cloned()
             .map(serde_json::from_value::<AgentInstance>);
-        let other = instance.and_then(Result::ok).filter(|other| other.id != self.instance.id);
-        let acknowledged_before = self.instance.answers;
+        let other =
+            instance.and_then(Result::ok).filter(|other| other.id != self.key_use.instance.id);
+        let acknowledged_before = self.key_use.instance.answers;
         // Earlier runs of this machine never acknowledge this run.
         if let Some(other) = other
-            && self.instance.meet(&other)
+            && self.key_use.instance.meet(&other)
         {
-            if !self.instance.outranks(self.started_at, &other, facts.started_at) {
+            if !self.key_use.instance.outranks(self.started_at, &other, facts.started_at) {
                 tracing::warn!(
                     "another machine uses the same key and keeps it; this agent is stopping"
                 );
                 return self.stop(StopReason::Copied, false);
             }
-            if !std::mem::replace(&mut self.is_copied, true) {
+            if !std::mem::replace(&mut self.key_use.is_copied, true) {
                 tracing::warn!("another machine uses the same key and must stop");
             }
         }
@@ -74,9 +96,11 @@ impl Core {
         // The members keep only the latest facts, and the other machine has to read this run's
         // acknowledgement. Versions are milliseconds, so both runs can publish the same one. The
         // members then keep whichever came first, and this run must publish again too.
-        if facts.version >= self.facts_version || self.instance.answers != acknowledged_before {
-            self.facts_version = self.facts_version.max(facts.version);
-            self.facts_outdated = true;
+        if facts.version >= self.own_facts.version
+            || self.key_use.instance.answers != acknowledged_before
+        {
+            self.own_facts.version = self.own_facts.version.max(facts.version);
+            self.own_facts.is_outdated = true;
             self.refresh_members_soon();
         }
     }

@@ -114,8 +114,8 @@ impl Core {
     }
 
     pub(crate) fn handle_exchange_finished(&mut self, node: NodeId) {
-        self.exchanging.remove(&node);
-        if !self.syncing.contains_key(&node) {
+        self.transfers.end_exchange(node);
+        if !self.transfers.is_syncing(node) {
             self.send_last_facts(node);
         }
     }
@@ -126,7 +126,7 @@ impl Core {
     /// A running exchange covers only what was known when it began, so this does nothing until that
     /// has finished.
     pub(crate) fn send_last_facts(&mut self, node: NodeId) {
-        if !self.exchanging.contains(&node)
+        if !self.transfers.is_exchanging(node)
             && let Some(leaving) = &mut self.leaving
             && leaving.unconfirmed.remove(&node)
         {
@@ -152,12 +152,8 @@ impl Core {
         let Some(leaving) = &self.leaving else { return };
 
         let now = self.now();
-        let is_busy = |node: &NodeId| {
-            self.exchanging.contains(node)
-                || self.syncing.contains_key(node)
-                || self.pushing.contains(node)
-        };
-        let is_done = self.pending.is_empty() && !self.neighbours().iter().any(is_busy);
+        let is_busy = |node: &NodeId| self.transfers.is_busy_with(*node);
+        let is_done = self.writes.is_idle() && !self.neighbours().iter().any(is_busy);
         let LeaveState { reason, leave, .. } = *leaving;
         if now >= leaving.earliest_stop && (is_done || now >= leaving.deadline) {
             self.stop(reason, leave);

@@ -101,7 +101,8 @@ pub(super) fn find(
 
         // A job that has begun already has a member, so only its outcome matters.
         if !view.current_tasks(name).any(|task| jobs::is_active(view, task)) {
-            return Some(fail(name, reason, None));
+            let failure = AttemptFailure::without_member(name, reason);
+            return Some(Step::Fail { attempt: view.desired.clone(), task: None, failure });
         }
     }
 
