@@ -112,6 +112,7 @@ fn fleet(nodes: &[NodeId]) -> FleetView {
         running_jobs: BTreeSet::new(),
         machines,
         tombstones: BTreeMap::new(),
+        orders: BTreeMap::new(),
         vacancies: BTreeMap::new(),
         members,
         claim_known_for: BTreeMap::new(),

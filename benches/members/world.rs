@@ -127,6 +127,7 @@ impl World {
             running_jobs: BTreeSet::new(),
             machines: BTreeMap::new(),
             tombstones: BTreeMap::new(),
+            orders: BTreeMap::new(),
             vacancies: BTreeMap::new(),
             members: members.collect(),
             claim_known_for: BTreeMap::new(),

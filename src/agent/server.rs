@@ -16,6 +16,7 @@ pub(crate) mod peer_streams;
 mod presence;
 pub(crate) mod prometheus;
 mod remote_access;
+mod removal_orders;
 pub mod routes;
 mod snapshots;
 mod usage;

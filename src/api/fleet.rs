@@ -1,11 +1,13 @@
-//! Requests about the pool's spare hosts, about destroying a machine through a member, and about
-//! hypothetical outages.
+//! Requests about the pool's spare hosts, about the removal of machines, and about hypothetical
+//! outages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::pool::SpareState;
-use raptor_model::{Name, NodeId, RequestId};
+use raptor_model::removal_order::{OrderId, OrderedRemoval};
+use raptor_model::{Name, NodeId};
 use raptor_planner::machines::fleet::forecast::MachineForecast;
+use raptor_planner::machines::fleet::orders::RemovalKey;
 use raptor_planner::services::plan::forecast::AppForecast;
 use serde::{Deserialize, Serialize};
 
@@ -73,17 +75,32 @@ pub struct SpareReport {
     pub member: NodeId,
 }
 
-/// Destroys a machine through a member that can use its driver. The machine's member must have been
-/// evicted.
+/// Changes the order with which a command has the members remove machines.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct DestroyMachine {
-    /// The id of the machine request that created the machine.
-    pub request_id: RequestId,
-    /// True if another member has forwarded this request. The receiver then tries by itself, and
-    /// does not forward it again.
-    #[serde(default)]
-    pub is_forwarded: bool,
+pub struct ChangeRemovalOrder {
+    /// The id that the command has chosen for its order.
+    pub order: OrderId,
+    /// What happens to the order.
+    pub change: OrderChange,
 }
+
+/// The change in a [`ChangeRemovalOrder`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum OrderChange {
+    /// Creates the order with these removals. The receiving member will carry it out.
+    Record(BTreeMap<usize, OrderedRemoval>),
+    /// Keeps the order from expiring.
+    Renew,
+    /// Lets the members begin the removal at this position.
+    Release(usize),
+    /// Deletes the order. The machines of members that were already evicted are still destroyed.
+    Withdraw,
+}
+
+/// Asks the member that recorded an order how far one of its removals has come.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct GetRemovalProgress(pub RemovalKey);
 
 /// Changes the pool's SSH keys in the document. The response is the current key, as a line of
 /// `authorized_keys`.

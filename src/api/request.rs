@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::Method;
 use raptor_model::lease::LeaseState;
+use raptor_model::removal_order::RemovalProgress;
 use raptor_model::snapshot::RepositoryReport;
 use raptor_model::{
     Attempt, ClusterRecords, Event, EventKind, Member, Name, NewEvent, NodeId, SchedulingStamp,
@@ -40,7 +41,8 @@ use crate::bans::{
 use crate::blobs::{GetBlob, PutBlob};
 use crate::controllers::ControllerStatus;
 use crate::fleet::{
-    ChangePoolKey, DestroyMachine, FailureForecast, PlanWithout, SpareReports, VisitSpareHosts,
+    ChangePoolKey, ChangeRemovalOrder, FailureForecast, GetRemovalProgress, PlanWithout,
+    SpareReports, VisitSpareHosts,
 };
 use crate::notify::{CallTarget, DeliveryResult, TestTarget};
 use crate::one_off::{PlaceRun, RunPlace, RunProgress, RunRequest, RunUpdate, StartRun};
@@ -156,7 +158,8 @@ routes! {
     POST   "/v1/plan/without"                 PlanWithout => FailureForecast, SLOW;
     POST   "/v1/pool/key"                     ChangePoolKey => String, SLOW;
     POST   "/v1/pool/visits"                  VisitSpareHosts => SpareReports, UNLIMITED;
-    POST   "/v1/machines/destroy"             DestroyMachine => (), UNLIMITED;
+    POST   "/v1/removals"                     ChangeRemovalOrder => (), SLOW;
+    POST   "/v1/removals/progress"            GetRemovalProgress => RemovalProgress, SLOW;
 
     GET    "/v1/upgrade"                      GetUpgrade => UpgradeView, QUICK;
     GET    "/v1/watch"                        WatchRequest => JsonLines<WatchUpdate>, UNLIMITED;

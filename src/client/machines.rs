@@ -5,7 +5,6 @@ pub(crate) mod addition;
 pub mod clean;
 pub mod cluster_snapshot;
 pub mod compute_types;
-mod cordon;
 pub mod departure;
 mod disk_checks;
 pub mod drain;

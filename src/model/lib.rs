@@ -82,6 +82,7 @@ pub mod problem;
 pub mod progress;
 mod purpose;
 pub mod records;
+pub mod removal_order;
 pub mod root_cause;
 pub mod route_options;
 pub mod scaling_rule;

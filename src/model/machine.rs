@@ -17,6 +17,7 @@ use crate::identity::NodeId;
 use crate::label::Labels;
 use crate::member::Role;
 use crate::name::Name;
+use crate::removal_order::OrderId;
 use crate::service::is_default;
 use crate::ssh::{JumpHosts, SshDestination};
 use crate::time::Timestamp;
@@ -343,6 +344,11 @@ impl Lifecycle {
     pub fn pending_removal(&self) -> Option<&RemovalMark> {
         self.removal.as_ref().or(self.evicted_for.as_ref())
     }
+
+    /// Returns the order for which the machine's member was evicted, if a command removes it.
+    pub fn ordered_by(&self) -> Option<OrderId> {
+        self.evicted_for.as_ref()?.order
+    }
 }
 
 /// A member's claim: its time-limited, exclusive right to create a requested machine.
@@ -368,6 +374,9 @@ pub struct RemovalMark {
     /// Whether the machine is removed because its creation has failed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub failed: bool,
+    /// The order of the command that removes the machine. `None` if the members have decided so.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub order: Option<OrderId>,
 }
 
 /// The record of a destroyed machine at `retired.<request id>`, which keeps the machine from being

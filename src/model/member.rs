@@ -47,7 +47,8 @@ impl fmt::Display for Status {
     }
 }
 
-/// The privileges of a member. [`crate::Purpose`] lists what a worker may do.
+/// The privileges of a member. Only full members write the document and run commands on other
+/// members.
 #[derive(
     Debug,
     Clone,

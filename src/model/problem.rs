@@ -290,7 +290,7 @@ mod tests {
         let problem = Problem::new(Reason::PluginMissing, subjects, "it lacks it", "install it");
         let expected = json!({
             "severity": "problem", "kind": "service", "message": "it lacks it", "remedy": "install it",
-            "command": null, "reason": "plugin_missing",
+            "steps": ["install it"], "command": null, "reason": "plugin_missing",
             "subjects": [{"type": "member", "name": "b"}, {"type": "service", "name": "shop/db"}],
         });
         assert_eq!(json!(problem), expected);

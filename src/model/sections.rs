@@ -64,6 +64,9 @@ pub const VOLUME_HISTORIES_SECTION: &str = "volumes";
 /// maps each node id to when and by whom the member was drained.
 pub const DRAINED_MEMBERS_SECTION: &str = "drained";
 
+/// The document's top-level key for the orders of the commands that are removing machines, by id.
+pub const REMOVAL_ORDERS_SECTION: &str = "removals";
+
 /// The document's top-level key for the records of TLS certificates, by host name.
 pub const CERTIFICATES_SECTION: &str = "certificates";
 

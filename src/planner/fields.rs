@@ -10,11 +10,12 @@ use std::marker::PhantomData;
 use std::net::SocketAddr;
 use std::str::FromStr;
 
+use raptor_model::removal_order::{OrderId, RemovalOrder};
 use raptor_model::sections::{
     BACKUPS_SECTION, CERTIFICATES_SECTION, CLUSTER_SECTION, CONFIG_SECTION,
     DRAINED_MEMBERS_SECTION, MACHINES_SECTION, MEMBERS_SECTION, RECOVERY_KEYS_SECTION,
-    RECOVERY_SAVED_SECTION, RESTORING_SECTION, REVOKED_SSH_KEYS_SECTION, SECRETS_SECTION,
-    SSH_KEYS_SECTION, THROWAWAY_FLAG_SECTION, TICKETS_SECTION, TOMBSTONES_SECTION,
+    RECOVERY_SAVED_SECTION, REMOVAL_ORDERS_SECTION, RESTORING_SECTION, REVOKED_SSH_KEYS_SECTION,
+    SECRETS_SECTION, SSH_KEYS_SECTION, THROWAWAY_FLAG_SECTION, TICKETS_SECTION, TOMBSTONES_SECTION,
     UPGRADES_SECTION,
 };
 use raptor_model::{
@@ -215,6 +216,22 @@ pub struct Drain {
     pub at: Timestamp,
     /// The operator who drained the member.
     pub by: String,
+}
+
+/// Returns the field with the order `id` of a command that removes machines.
+pub fn removal_order(id: OrderId) -> Field<RemovalOrder> {
+    section::<Value>(REMOVAL_ORDERS_SECTION).child(&id.to_string())
+}
+
+impl Field<RemovalOrder> {
+    keys! {
+        renewed_at: Timestamp,
+    }
+
+    /// Returns the field that lets the members begin the removal at `position`.
+    pub fn is_released(&self, position: usize) -> Field<bool> {
+        self.child::<Value>("removals").child::<Value>(&position.to_string()).child("is_released")
+    }
 }
 
 /// Returns the field with the record of the join ticket `id`.

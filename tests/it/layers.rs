@@ -96,7 +96,7 @@ fn grouped_imports_are_found() {
 
 /// What a role permits is decided in `src/model/purpose.rs`. These files only name or show a role.
 const FILES_THAT_COMPARE_ROLES: [&str; 9] = [
-    "src/agent/node/membership.rs",
+    "src/agent/node/membership/admission.rs",
     "src/agent/node/nearby_workers.rs",
     "src/cli/commands/ticket.rs",
     "src/cli/output/members.rs",

@@ -28,12 +28,13 @@ const PURE: [&str; 17] = [
 ];
 
 /// The exceptions within [`PURE`] that may do I/O.
-const IO_MODULES: [&str; 5] = [
+const IO_MODULES: [&str; 6] = [
     "src/mesh/socket",
     "src/mesh/interfaces",
     "src/mesh/stream",
     "src/mesh/tun",
     "src/store/journal/store",
+    "src/store/secrets/vault",
 ];
 
 /// What a module without I/O must not use, and why.

@@ -8,11 +8,12 @@ use raptor_machines::backups::schedule::BackupState;
 use raptor_machines::config::load::without_comments_and_nulls;
 use raptor_machines::config::usable::config_from_sections;
 use raptor_machines::config::{Artefact, GatewayConfig, NotifyConfig};
+use raptor_model::removal_order::RemovalOrders;
 use raptor_model::secret::mark_stolen;
 use raptor_model::sections::{
     APPS_SECTION, BACKUPS_SECTION, CONFIG_SECTION, DRAINED_MEMBERS_SECTION,
     FORMER_PORT_RULES_SECTION, MACHINES_SECTION, MEMBERS_SECTION, RECOVERY_KEYS_SECTION,
-    SECRETS_SECTION, UPGRADES_SECTION, VOLUME_HISTORIES_SECTION,
+    REMOVAL_ORDERS_SECTION, SECRETS_SECTION, UPGRADES_SECTION, VOLUME_HISTORIES_SECTION,
 };
 use raptor_model::{
     AppRecord, AppRecords, CertificateRecords, FieldPath, Labels, MachineRecords, MemberAttributes,
@@ -45,8 +46,9 @@ pub(crate) struct DocumentView {
     pub(crate) tickets: Arc<BTreeMap<String, TicketRecord>>,
     pub(crate) machines: Arc<MachineRecords>,
     pub(crate) tombstones: Arc<Tombstones>,
-    /// The members whose tasks must move, because of `raptor drain` or because they are marked for
-    /// removal.
+    pub(crate) removal_orders: Arc<RemovalOrders>,
+    /// The members whose tasks must move, because of `raptor drain` or because they are being
+    /// removed.
     pub(crate) drained: BTreeSet<NodeId>,
     pub(crate) stand_ins: BTreeSet<NodeId>,
     /// The attributes that full members have recorded for each worker. A worker's own facts are not
@@ -125,6 +127,7 @@ impl DocumentView {
         self.tickets = Arc::clone(&records.tickets);
         self.machines = Arc::clone(&records.machines);
         self.tombstones = Arc::clone(&records.tombstones);
+        self.removal_orders = Arc::clone(&records.removal_orders);
         self.revoked_ssh_keys = Arc::clone(&records.revoked_ssh_keys);
         self.certificates = Arc::clone(&records.certificates);
         self.apps_with_removed = Arc::clone(&records.apps);
@@ -149,7 +152,7 @@ impl DocumentView {
         if affects(&[MEMBERS_SECTION, SECRETS_SECTION]) {
             self.update_secrets(records);
         }
-        if affects(&[MACHINES_SECTION, DRAINED_MEMBERS_SECTION]) {
+        if affects(&[MACHINES_SECTION, DRAINED_MEMBERS_SECTION, REMOVAL_ORDERS_SECTION]) {
             self.update_lifecycles(document);
         }
 
@@ -245,6 +248,8 @@ impl DocumentView {
 
     fn update_lifecycles(&mut self, document: &Document) {
         self.drained = document.drained();
+        let ordered = self.removal_orders.values().flat_map(|order| order.removals.values());
+        self.drained.extend(ordered.filter_map(|removal| removal.evict));
         self.stand_ins.clear();
         for machine in self.machines.values() {
             if machine.lifecycle.stand_in {

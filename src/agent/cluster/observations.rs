@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_machines::config::AcceptConfig;
+use raptor_model::removal_order::RemovalOrders;
 use raptor_model::{
     ClusterId, Event, MachineRecords, Name, NodeId, Purpose, Role, Status, Timestamp, Tombstones,
 };
@@ -26,6 +27,7 @@ pub struct FleetObservation {
     pub me: NodeId,
     pub machines: Arc<MachineRecords>,
     pub tombstones: Arc<Tombstones>,
+    pub removal_orders: Arc<RemovalOrders>,
     pub vacancies: BTreeMap<NodeId, Vacancy>,
     pub members: BTreeMap<NodeId, SeenMember>,
     pub config: Arc<Value>,

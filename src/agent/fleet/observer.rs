@@ -13,9 +13,10 @@ use raptor_machines::config::{Config, Modules};
 use raptor_machines::needs::source_settings;
 use raptor_model::timeouts::CLOCK_DIFFERENCE_IGNORED;
 use raptor_model::{
-    CreationClaim, FleetLimits, Labels, Lifecycle, Machine, MachineRecords, MemberRecord, Moment,
-    Name, NodeId, RemovalMark, RequestId, ScalingRules, Status, Timestamp,
+    CreationClaim, FleetLimits, Labels, Machine, MachineRecords, MemberRecord, Moment, Name,
+    NodeId, RemovalMark, RequestId, ScalingRules, Status, Timestamp,
 };
+use raptor_planner::machines::fleet::orders::SeenOrder;
 use raptor_planner::machines::{
     DriverListing, FleetView, ListedMachine, MachineHostingCapacity, SeenMember, SourceSettings,
 };
@@ -73,6 +74,7 @@ struct ListedInstance {
 pub struct FleetObserver {
     claims: UnchangedSince<CreationClaim>,
     marks: UnchangedSince<RemovalMark>,
+    renewals: UnchangedSince<Timestamp>,
     ttl: TtlTracker,
     /// The latest list of machines for each compute type.
     listings: BTreeMap<String, InstanceList>,
@@ -101,6 +103,7 @@ impl FleetObserver {
         Self {
             claims: UnchangedSince::new(),
             marks: UnchangedSince::new(),
+            renewals: UnchangedSince::new(),
             ttl: TtlTracker::default(),
             listings: BTreeMap::new(),
             managed_since: None,
@@ -177,6 +180,18 @@ impl FleetObserver {
         rules.retain(|_, rule| !rule.has_ended(wall));
         let settled = inputs.members.values().map(|member| member.status_for).min();
 
+        let lifecycles = || inputs.machines.iter().map(|(id, record)| (id, &record.lifecycle));
+        let claims =
+            lifecycles().filter_map(|(id, lifecycle)| Some((id, lifecycle.claim.as_ref()?)));
+        let marks =
+            lifecycles().filter_map(|(id, lifecycle)| Some((id, lifecycle.removal.as_ref()?)));
+        let renewals = inputs.removal_orders.iter().map(|(id, order)| (id, &order.renewed_at));
+        let orders = track_unchanged(&mut self.renewals, now, renewals)
+            .into_iter()
+            .zip(inputs.removal_orders.values().cloned())
+            .map(|((id, known_for), order)| (id, SeenOrder { order, known_for }))
+            .collect();
+
         let mut view = FleetView {
             me: inputs.me,
             now: wall,
@@ -188,18 +203,12 @@ impl FleetObserver {
             host_groups: inputs.host_groups,
             members_with_tasks: inputs.serving,
             running_jobs: inputs.running_jobs,
-            claim_known_for: track_unchanged(
-                &mut self.claims,
-                now,
-                &inputs.machines,
-                |lifecycle| lifecycle.claim.as_ref(),
-            ),
-            mark_known_for: track_unchanged(&mut self.marks, now, &inputs.machines, |lifecycle| {
-                lifecycle.removal.as_ref()
-            }),
+            claim_known_for: track_unchanged(&mut self.claims, now, claims),
+            mark_known_for: track_unchanged(&mut self.marks, now, marks),
             time_left: self.ttl.time_left(now, clock, &inputs.machines),
             machines: Arc::unwrap_or_clone(inputs.machines),
             tombstones: Arc::unwrap_or_clone(inputs.tombstones),
+            orders,
             vacancies: inputs.vacancies,
             settled_for: settled.unwrap_or_default(),
             managed_for: Duration::ZERO,
@@ -237,21 +246,17 @@ impl FleetObserver {
     }
 }
 
-/// For each machine, the value of one field of its record and the time at which that value was
-/// first seen.
+/// For each record, the value of one of its fields and the time at which that value was first seen.
 type UnchangedSince<T> = BTreeMap<RequestId, (T, Moment)>;
 
-/// Returns how long the value of `field` has been unchanged for each machine that has one, and
-/// updates `known`.
-fn track_unchanged<T: Clone + PartialEq>(
+/// Returns how long each of `values` has been unchanged, and updates `known`.
+fn track_unchanged<'a, T: Clone + PartialEq + 'a>(
     known: &mut UnchangedSince<T>,
     now: Moment,
-    machines: &MachineRecords,
-    field: impl Fn(&Lifecycle) -> Option<&T>,
+    values: impl Iterator<Item = (&'a RequestId, &'a T)>,
 ) -> BTreeMap<RequestId, Duration> {
     let mut before = std::mem::take(known);
-    for (request_id, record) in machines {
-        let Some(value) = field(&record.lifecycle) else { continue };
+    for (request_id, value) in values {
         let earlier = before.remove(request_id).filter(|(earlier, _)| earlier == value);
         known.insert(*request_id, earlier.unwrap_or_else(|| (value.clone(), now)));
     }
@@ -345,6 +350,7 @@ pub(crate) mod tests {
             me: key(1).node_id(),
             machines: Arc::default(),
             tombstones: Arc::default(),
+            removal_orders: Arc::default(),
             vacancies: BTreeMap::new(),
             members: BTreeMap::new(),
             config: Arc::new(config),

@@ -94,8 +94,11 @@ pub(crate) struct StepEvents {
 }
 
 impl StepEvents {
+    /// Notes a step, unless a command waits for it. That command reports the outcome itself.
     pub(crate) fn record_start(&mut self, id: OperationId, step: &FleetStep, view: &FleetView) {
-        if let Some(summary) = summarise(step, view) {
+        if !view.is_awaited_by_command(step)
+            && let Some(summary) = summarise(step, view)
+        {
             self.running.insert(id, summary);
         }
     }
@@ -206,7 +209,7 @@ fn summarise(step: &FleetStep, view: &FleetView) -> Option<StepSummary> {
                 None => unrecorded(member.name.to_string(), &member.compute_type, StepKind::Evict),
             }
         }
-        FleetStep::Destroy { request_id, compute_type } => {
+        FleetStep::Destroy { request_id, compute_type, .. } => {
             let Some(record) = view.machines.get(request_id) else {
                 let name =
                     view.tombstones.get(request_id).map(|tombstone| tombstone.name.to_string());

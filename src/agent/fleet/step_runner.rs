@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use raptor_api::request::Evict;
-use raptor_api::snapshots::{CopyHistory, PlanEvacuation};
+use raptor_api::snapshots::{CopyHistory, PlanEvacuation, RejectData};
 use raptor_api::{AgentError, ApiClient, BootstrapInfo, BootstrapPeer, ClientError, WriteRequest};
 use raptor_machines::compute::ComputeCause;
 use raptor_machines::compute::pool::PoolError;
@@ -104,8 +104,8 @@ impl StepRunner {
                 }
                 evicted => evicted.map_err(anyhow::Error::from),
             },
-            FleetStep::Destroy { request_id, compute_type } => {
-                match self.destroy(request_id, &compute_type).await {
+            FleetStep::Destroy { request_id, compute_type, is_ordered } => {
+                match self.destroy(request_id, &compute_type, is_ordered).await {
                     Ok(result) => {
                         destroyed = Some(request_id);
                         was_needless = !matches!(result, DestroyResult::Destroyed);
@@ -164,7 +164,10 @@ impl StepRunner {
     }
 
     async fn evict(&self, node: NodeId, check: EvictionCheck) -> Result<(), ClientError> {
-        let force = check == EvictionCheck::Skip;
+        if check == EvictionCheck::NewOwner {
+            self.client.call(&RejectData { node }).await?;
+        }
+        let force = matches!(check, EvictionCheck::Skip | EvictionCheck::NewOwner);
         let destroys_machine = check == EvictionCheck::RunningMachine;
         if !force {
             self.check_holds_no_data(node, destroys_machine).await?;
@@ -283,7 +286,12 @@ impl StepRunner {
         Ok(())
     }
 
-    async fn destroy(&self, request_id: RequestId, compute_type: &str) -> Result<DestroyResult> {
+    async fn destroy(
+        &self,
+        request_id: RequestId,
+        compute_type: &str,
+        is_ordered: bool,
+    ) -> Result<DestroyResult> {
         let compute = self.executor.driver(compute_type)?;
         // Never destroy a machine of another cluster, even if it has the same request ID.
         let cluster = Some(self.genesis.cluster_id());
@@ -291,12 +299,13 @@ impl StepRunner {
             // The machine gets its tombstone, and the next member that finds its claim releases the
             // host.
             Err(error)
-                if matches!(
-                    *error.cause,
-                    ComputeCause::Pool(
-                        PoolError::Ssh(_) | PoolError::Quarantined | PoolError::Unassigned
-                    )
-                ) =>
+                if !is_ordered
+                    && matches!(
+                        *error.cause,
+                        ComputeCause::Pool(
+                            PoolError::Ssh(_) | PoolError::Quarantined | PoolError::Unassigned
+                        )
+                    ) =>
             {
                 Ok(DestroyResult::NotFound)
             }

@@ -176,7 +176,7 @@ mod tests {
         // A worker need not split its line.
         let unsplit = ModuleReport::new(ModuleReportLevel::Problem, "db", "it is slow; run reboot");
         let problem = unsplit.to_problem(&members(), Role::Worker);
-        assert_eq!(problem.message, format!("db on a, b: it is slow; {WORKER_MARK}run reboot"));
+        assert_eq!(problem.message, format!("db on a, b: {WORKER_MARK}it is slow; run reboot"));
         assert_eq!(problem.remedy.to_string(), "see the module's log there");
     }
 

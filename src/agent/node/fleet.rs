@@ -194,6 +194,7 @@ impl Core {
             me,
             machines: Arc::clone(&records.machines),
             tombstones: Arc::clone(&records.tombstones),
+            removal_orders: Arc::clone(&records.removal_orders),
             vacancies: vacancies(&records.admissions.evicted),
             members,
             config: Arc::clone(&records.config),
@@ -511,7 +512,7 @@ mod tests {
         let ahead = skew_problem(&name, at(683), vec![at(500)]).unwrap().message;
         assert!(ahead.starts_with("a's clock is 3h 3m ahead of its neighbour's"), "{ahead}");
         let behind = skew_problem(&name, at(0), vec![at(1440), at(1440), at(0)]).unwrap().message;
-        assert!(behind.ends_with("is 1day behind those of its neighbours"), "{behind}");
+        assert!(behind.ends_with("is 1d behind those of its neighbours"), "{behind}");
         assert_eq!(set_back_problem(&name, at(500), at(499)), None);
         assert!(
             set_back_problem(&name, at(320), at(500)).unwrap().message.contains("was 3h behind")

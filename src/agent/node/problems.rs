@@ -231,7 +231,8 @@ impl Core {
         problems.extend(logins::problems(&self.committed, &features.vault));
 
         let evicted = &self.document_members().evicted;
-        problems.extend(evicted_machine_warnings(&self.committed.machines, evicted));
+        let orders = &self.committed.removal_orders;
+        problems.extend(evicted_machine_warnings(&self.committed.machines, evicted, orders));
         problems.extend(self.fault_problems());
         problems
     }

@@ -1,17 +1,14 @@
-//! Handles the requests that need a member's drivers: visiting pool hosts, and destroying a
-//! machine.
+//! Handles the requests about the pool: changing its keys, and visiting its hosts.
 
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use raptor_api::error::format_error_chain;
-use raptor_api::fleet::{
-    ChangePoolKey, DestroyMachine, SpareReport, SpareReports, VisitPurpose, VisitSpareHosts,
-};
+use raptor_api::fleet::{ChangePoolKey, SpareReport, SpareReports, VisitPurpose, VisitSpareHosts};
 use raptor_api::request::GetDocument;
 use raptor_api::{AgentError, WriteRequest};
 use raptor_machines::compute::pool::keyring::{Keyring, public_key};
-use raptor_machines::executor::{MachineExecutor, destroy_instance, error_text};
+use raptor_machines::executor::MachineExecutor;
 use raptor_model::secret::POOL_SSH_KEY_SECRET;
 use raptor_model::{NodeId, Purpose, Status};
 use raptor_sys::retry::retry_until;
@@ -30,11 +27,8 @@ const SYNC_INTERVAL: Duration = Duration::from_millis(100);
 /// How long another member may take to log in to the spare hosts and report on them.
 const VISIT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long another member may take to destroy a machine.
-const DESTROY_TIMEOUT: Duration = Duration::from_secs(660);
-
 pub(super) fn routes(routes: Routes) -> Routes {
-    routes.json(change_key).json(visit).json(destroy)
+    routes.json(change_key).json(visit)
 }
 
 fn executor(fleet: &FleetSnapshot) -> Result<&MachineExecutor, AgentError> {
@@ -167,52 +161,4 @@ async fn visit_from_here(agent: &AgentContext, request: &VisitSpareHosts) -> Spa
         ))
     });
     join_all(visits).await.into_iter().flatten().collect()
-}
-
-async fn destroy(agent: AgentContext, request: DestroyMachine) -> Result<(), AgentError> {
-    let fleet = agent.fleet_snapshot().await?;
-    let view = &fleet.view;
-    let request_id = request.request_id;
-    let Some(record) = view.machines.get(&request_id) else {
-        if view.tombstones.contains_key(&request_id) {
-            return Ok(());
-        }
-        return Err(AgentError::NotFound(format!("there is no machine with the id {request_id}")));
-    };
-
-    let destroy_here = || async {
-        let driver = executor(&fleet)?.driver(&record.compute_type);
-        let driver = driver.map_err(|error| AgentError::Invalid(error_text(&error)))?;
-        let destroyed = destroy_instance(driver.as_ref(), request_id, Some(fleet.cluster)).await;
-        destroyed.map(drop).map_err(|error| AgentError::Conflict(format_error_chain(&error)))
-    };
-    if request.is_forwarded {
-        return destroy_here().await;
-    }
-    if record.node.is_some_and(|node| view.members.contains_key(&node)) {
-        return Err(AgentError::Conflict(format!("{} is still a member", record.name)));
-    }
-
-    // The other members may be leaving too, so this member tries first.
-    let scope = record.lifecycle.driver_scope.as_deref();
-    let mut drivers: Vec<NodeId> = view.members_with_driver(&record.compute_type, scope).collect();
-    drivers.sort_by_key(|node| *node != view.me);
-
-    let unreachable =
-        || AgentError::Conflict(format!("no running member can reach the host of {}", record.name));
-    let forwarded = DestroyMachine { request_id, is_forwarded: true };
-    let mut result = Err(unreachable());
-    for node in drivers {
-        result = if node == view.me {
-            destroy_here().await
-        } else {
-            timeout(DESTROY_TIMEOUT, agent.api().call(node, &forwarded))
-                .await
-                .unwrap_or_else(|_| Err(unreachable()))
-        };
-        if result.is_ok() {
-            break;
-        }
-    }
-    result
 }

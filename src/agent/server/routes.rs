@@ -54,8 +54,8 @@ use crate::peers::client::with_timeout;
 use crate::ring::{self, RingContext};
 use crate::server::context::AgentContext;
 use crate::server::{
-    access, app_commands, apps, bans, evacuation, exec, files, fleet, remote_access, snapshots,
-    usage, volumes, watch,
+    access, app_commands, apps, bans, evacuation, exec, files, fleet, remote_access,
+    removal_orders, snapshots, usage, volumes, watch,
 };
 
 /// How long another member may take to send the head of a request.
@@ -78,6 +78,7 @@ static ROUTER: LazyLock<Router> = LazyLock::new(|| {
         exec::routes,
         files::routes,
         fleet::routes,
+        removal_orders::routes,
         remote_access::routes,
         usage::routes,
         watch::routes,

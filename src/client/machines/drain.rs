@@ -8,9 +8,12 @@ use raptor_api::snapshots::{DrainMember, GetHosts, PlanMoves, VolumeMoveResult};
 use raptor_api::{AgentError, ApiClient, WriteRequest};
 use raptor_model::display::printable;
 use raptor_model::{Name, NodeId, Status};
+use raptor_planner::fields;
+use raptor_planner::fields::Drain;
 use raptor_planner::services::status::{
     AppStatus, ServiceKind, ServiceReport, TaskReport, TaskStateSummary,
 };
+use raptor_sys::clock::wall_clock;
 use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
 use tokio::sync::watch;
@@ -25,7 +28,7 @@ use crate::change::PlannedChange;
 use crate::connect::agent;
 use crate::error::{CommandError, ExitStatus};
 use crate::interrupt::Interrupt;
-use crate::machines::cordon::{clear_drain_mark_change, set_drain_mark_change};
+use crate::journal::operator_name;
 use crate::session::Session;
 
 /// How often a drain asks whether the remaining services can still move.
@@ -129,12 +132,16 @@ impl DrainScope {
         if is_undone {
             WriteRequest {
                 note: format!("end the drain of {names}"),
-                changes: nodes.map(clear_drain_mark_change).collect(),
+                changes: nodes.map(|node| fields::drain(node).unset()).collect(),
             }
         } else {
             WriteRequest {
                 note: format!("drain {names}"),
-                changes: nodes.map(set_drain_mark_change).collect(),
+                changes: nodes
+                    .map(|node| {
+                        fields::drain(node).set(&Drain { at: wall_clock(), by: operator_name() })
+                    })
+                    .collect(),
             }
         }
     }

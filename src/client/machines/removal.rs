@@ -13,12 +13,13 @@ use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::config::Home;
 use raptor_machines::executor::{DestroyContext, ExecutorSettings, PendingCluster};
 use raptor_machines::needs::BASIC_MODULE;
+use raptor_model::removal_order::OrderId;
 use raptor_model::{FieldPath, Name, Plan, PlanAction, RequestId};
 use raptor_planner::fields;
 use raptor_planner::fields::settings;
 use raptor_planner::machines::remove::{self, DestroyRequest};
 use raptor_planner::services::evacuation::EvacuationPlan;
-use raptor_sys::clock::wall_clock;
+use raptor_sys::clock::{random_bytes, wall_clock};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -31,7 +32,6 @@ use crate::connect::reconnect_members::warn_if_cut_off;
 use crate::error::{CommandError, ErrorKind, to_user_error};
 use crate::interrupt::Interrupt;
 use crate::machines::cluster_snapshot::ClusterSnapshot;
-use crate::machines::cordon::Cordon;
 use crate::machines::disk_checks::DiskChecks;
 use crate::machines::evacuation::Evacuation;
 use crate::machines::pool::{check_last_member_releasable, remove_all_keys};
@@ -231,6 +231,7 @@ impl Removal {
             plan,
             known: &known.state.machines,
             cluster,
+            order: OrderId::from_bytes(random_bytes().map_err(|error| to_user_error(&error))?),
             connected_member: connection.map(|connection| connection.status.node),
             ends_cluster: known.is_ended_by(plan),
             has_rules,
@@ -247,11 +248,7 @@ impl Removal {
         // The journal is deleted with its cluster, so there is no point in recording the end.
         let recorder = if context.ends_cluster { None } else { client.clone() };
         machines::record_start(session, recorder.as_ref(), command, plan).await;
-        let cordon = Cordon::begin(known, plan, client.as_ref()).await;
         let outcomes = executor.destroy_all(&context, client).await;
-        if let Some(cordon) = cordon {
-            cordon.end().await;
-        }
         if context.ends_cluster
             && outcomes.iter().all(|outcome| outcome.failure.is_none())
             && let Some(document) = &known.document

@@ -12,8 +12,9 @@ use raptor_machines::config::Home;
 use raptor_model::secret::STOLEN_REASON;
 use raptor_model::sections::{
     ANCESTOR_CLUSTERS_SECTION, BACKUPS_SECTION, CONFIG_SECTION, FORMER_PORT_RULES_SECTION,
-    MACHINES_SECTION, MEMBERS_SECTION, RESTORING_SECTION, SECRETS_SECTION, THROWAWAY_FLAG_SECTION,
-    TICKETS_SECTION, TOMBSTONES_SECTION, UPGRADES_SECTION, VOLUME_HISTORIES_SECTION,
+    MACHINES_SECTION, MEMBERS_SECTION, REMOVAL_ORDERS_SECTION, RESTORING_SECTION, SECRETS_SECTION,
+    THROWAWAY_FLAG_SECTION, TICKETS_SECTION, TOMBSTONES_SECTION, UPGRADES_SECTION,
+    VOLUME_HISTORIES_SECTION,
 };
 use raptor_model::{
     ClusterRecords, FieldChange, FieldPath, Name, NodeId, SecretExposure, SecretRecord, Timestamp,
@@ -89,13 +90,14 @@ const BATCH_SIZE_MAX: usize = 512 * 1024;
 
 /// The top-level keys of the document that a restore does not copy, because they describe the old
 /// cluster itself or are restored separately.
-const UNCOPIED_KEYS: [&str; 14] = [
+const UNCOPIED_KEYS: [&str; 15] = [
     "version",
     "cluster",
     MEMBERS_SECTION,
     MACHINES_SECTION,
     TICKETS_SECTION,
     TOMBSTONES_SECTION,
+    REMOVAL_ORDERS_SECTION,
     BACKUPS_SECTION,
     ANCESTOR_CLUSTERS_SECTION,
     FORMER_PORT_RULES_SECTION,

@@ -1,8 +1,13 @@
-//! Destroys machines and evicts members.
+//! Removes the machines of a command's plan.
+//!
+//! The command records an [order](order), and the members evict and destroy. The command acts
+//! itself only where no member can: it uninstalls raptor, destroys the machines whose driver only
+//! this host has, and removes the member that it is connected to.
 //!
 //! A machine that a user added is never destroyed. raptor is uninstalled from it instead, through
 //! SSH or through its agent. If raptor stays installed, the outcome says so.
 
+mod order;
 pub mod uninstall;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +17,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use raptor_api::fleet::DestroyMachine;
 use raptor_api::request::ListVolumes;
 use raptor_api::snapshots::RejectData;
 use raptor_api::{AgentError, ApiClient, ClientError, VolumeReport, WriteRequest};
@@ -20,6 +24,7 @@ use raptor_gateway::client::GatewayClient;
 use raptor_model::data_marker::DataMarker;
 use raptor_model::gateway::{GatewayTls, RoutingTablePart};
 use raptor_model::pool::POOL_COMPUTE_TYPE;
+use raptor_model::removal_order::{OrderId, OrderedRemoval};
 use raptor_model::snapshot::RepositoryId;
 use raptor_model::{
     ClusterId, FieldChange, MachineAccess, MachineRecord, MachineRecords, Name, NodeId, Plan,
@@ -27,6 +32,7 @@ use raptor_model::{
 };
 use raptor_planner::fields;
 use raptor_planner::machines::GuestKind;
+use raptor_planner::machines::fleet::orders::ORDERED_REASON;
 use raptor_planner::services::evacuation::{DiskCheck, OriginalVolumes};
 use raptor_sys::clock::wall_clock;
 use tokio::sync::{OnceCell, Semaphore};
@@ -36,13 +42,13 @@ use crate::compute::{ComputeError, Driver};
 use crate::config::Home;
 use crate::executor::batch::job::{INTERRUPTED, MachineFailure, MachineOutcome};
 use crate::executor::batch::tombstone_changes;
+use crate::executor::destroy::order::{MemberKept, PlacedOrder, Remainder};
 use crate::executor::destroy::uninstall::{
     UninstallError, uninstall_from_this_host, uninstall_through_agent,
 };
 use crate::executor::{self, Interrupted, MachineExecutor, WithHint as _};
 
-/// The reason in the tombstone of a machine that a user has destroyed.
-const DESTROYED_REASON: &str = "destroyed by a user";
+const EVICTING_STAGE: &str = "removing its key from the cluster";
 
 /// The note for the user when an agent uninstalls itself, and so cannot report which data it has
 /// kept.
@@ -50,7 +56,7 @@ const KEPT_DATA_NOTE: &str = "any volumes, recovery keys and last copies of snap
                            /var/lib/raptor and at `docker volume ls`";
 
 /// All steps of a plan that concern the removal of one machine.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 struct DestroyJob {
     name: Name,
     /// The member to evict, if the machine is one.
@@ -60,6 +66,8 @@ struct DestroyJob {
     record: Option<Box<MachineRecord>>,
     /// The records to remove from the document for a machine that a user added.
     forget: Vec<RequestId>,
+    /// The order that names the machine, and its position there. `None` if no member acts for it.
+    order: Option<(PlacedOrder, usize)>,
 }
 
 /// The input of [`MachineExecutor::destroy_all`].
@@ -72,6 +80,8 @@ pub struct DestroyContext<'a> {
     pub known: &'a MachineRecords,
     /// The id of the cluster. Machines that turn out to belong to another cluster are left alone.
     pub cluster: ClusterId,
+    /// A new, random id for the order to the members.
+    pub order: OrderId,
     /// The member to whose agent the command sends its API requests. It is removed last.
     pub connected_member: Option<NodeId>,
     /// Whether the plan removes the whole cluster.
@@ -200,6 +210,23 @@ impl DestroyJob {
         }
     }
 
+    /// Returns the part of the job that the members perform.
+    fn ordered_removal(&self, context: &DestroyContext<'_>) -> OrderedRemoval {
+        OrderedRemoval {
+            name: self.name.to_string(),
+            evict: self.evict,
+            destroy: self.destroy.as_ref().map(|(request_id, _)| *request_id),
+            forget: self.forget.clone(),
+            // The command asks a member about its data before it uninstalls that member.
+            keeps_new_owner: context.keeps_new_owners && !self.is_uninstalled(context.uninstalls),
+            ..OrderedRemoval::default()
+        }
+    }
+
+    fn is_uninstalled(&self, uninstalls: bool) -> bool {
+        uninstalls && self.destroy.is_none()
+    }
+
     fn is_stand_in(&self) -> bool {
         self.record.as_ref().is_some_and(|record| record.lifecycle.stand_in)
     }
@@ -227,7 +254,7 @@ impl DestroyJob {
     /// limits on creating machines.
     fn tombstone(&self, compute_type: &str, now: Timestamp) -> Tombstone {
         if let Some(record) = &self.record {
-            return record.tombstone(now, DESTROYED_REASON, false);
+            return record.tombstone(now, ORDERED_REASON, false);
         }
         Tombstone {
             name: self.name.clone(),
@@ -235,7 +262,7 @@ impl DestroyJob {
             rule: None,
             created_at: now,
             at: now,
-            reason: DESTROYED_REASON.to_owned(),
+            reason: ORDERED_REASON.to_owned(),
             failed: false,
             rest: serde_json::Map::new(),
         }
@@ -303,14 +330,36 @@ impl MachineExecutor {
         let executor = context.connected_member;
         let is_executor = |job: &DestroyJob| executor.is_some() && job.evict == executor;
         let jobs = destroy_jobs(context.plan, context.known);
-        let (last, first): (Vec<_>, Vec<_>) = jobs.into_iter().partition(is_executor);
+        let (last, mut first): (Vec<_>, Vec<_>) = jobs.into_iter().partition(is_executor);
+
+        let mut order = None;
+        if let Some(client) = client.as_ref().filter(|_| !first.is_empty()) {
+            let removals = first.iter().map(|job| job.ordered_removal(context));
+            order = PlacedOrder::place(client, context.order, removals.enumerate().collect()).await;
+        }
+        for (position, job) in first.iter_mut().enumerate() {
+            job.order = order.clone().map(|order| (order, position));
+        }
 
         // Only its host can destroy a guest, so guests go first, while their hosts are still
         // members.
         let (guests, others) = first.into_iter().partition(|job| self.is_guest_of_member(job));
         let mut outcomes = Vec::new();
-        for jobs in [guests, others] {
-            outcomes.extend(self.destroy_in_parallel(jobs, context, false, client.as_ref()).await);
+        let removing = async {
+            for jobs in [guests, others] {
+                outcomes
+                    .extend(self.destroy_in_parallel(jobs, context, false, client.as_ref()).await);
+            }
+        };
+        match order {
+            Some(order) => {
+                tokio::select! {
+                    () = removing => {}
+                    never = order.keep_renewing() => match never {},
+                }
+                order.withdraw().await;
+            }
+            None => removing.await,
         }
 
         // If the connected member is destroyed, its document goes with it and needs no update. If
@@ -381,8 +430,7 @@ impl MachineExecutor {
         outcomes.into_iter().map(|(_, outcome)| outcome).collect()
     }
 
-    /// Reports that the member of `job` is not removed, and returns its failed outcome. `reason`
-    /// comes from [`reason_to_keep`].
+    /// Reports that the member of `job` is not removed, and returns its failed outcome.
     fn keep_member(&self, job: &DestroyJob, reason: String) -> MachineOutcome {
         self.progress().failed(job.name.as_str(), "not removed");
         let error = anyhow!(reason).context("check its data");
@@ -399,13 +447,15 @@ impl MachineExecutor {
     ) -> MachineOutcome {
         let name = job.name.to_string();
         let mut notes = Vec::new();
+        let is_uninstalled = job.is_uninstalled(options.uninstalls);
         let result = if self.is_interrupted() {
             Err(anyhow!(Interrupted).context(INTERRUPTED))
         } else if options.keeps_new_owners
+            && (is_uninstalled || job.order.is_none())
             && let Some(reason) = reason_to_keep(&job, client.as_ref()).await
         {
             return self.keep_member(&job, reason);
-        } else if job.destroy.is_none() && options.uninstalls {
+        } else if is_uninstalled {
             self.remove_member(&job, &options, client.as_ref(), &mut notes).await
         } else {
             self.destroy_machine(&job, options.cluster, client.as_ref()).await
@@ -413,6 +463,9 @@ impl MachineExecutor {
 
         let result = match result {
             Err(error) if executor::is_interrupted(&error) => Err(error),
+            Err(error) if error.is::<MemberKept>() && !self.settings().force => {
+                return self.keep_member(&job, error.to_string());
+            }
             Err(error) if self.settings().force => {
                 notes.push(job.remains(&error, options.ends_cluster));
                 // The document disappears with the last member.
@@ -516,12 +569,37 @@ impl MachineExecutor {
 
         // The document disappears with the last member.
         if !(options.is_last && uninstalled.is_ok()) {
-            self.evict(job, client, options.is_last).await?;
-            self.forget(job, client).await?;
+            self.remove_from_cluster(job, client, options.is_last).await?;
         }
         match failure {
             Some(reason) => Err(still_installed_error(reason)),
             None => Ok(uninstalled.unwrap_or_else(|remains| remains.summary())),
+        }
+    }
+
+    /// Has the members carry out the order for `job`. Without an order, this evicts the member and
+    /// deletes the records of an added machine directly. See [`Self::evict`] for `may_be_gone`.
+    async fn remove_from_cluster(
+        &self,
+        job: &DestroyJob,
+        client: Option<&ApiClient>,
+        may_be_gone: bool,
+    ) -> Result<Remainder> {
+        let Some((order, position)) = &job.order else {
+            self.evict(job, client, may_be_gone).await?;
+            self.forget(job, client).await?;
+            return Ok(Remainder::Machine { failure: None });
+        };
+        if job.evict.is_some() {
+            self.progress().stage(job.name.as_str(), EVICTING_STAGE);
+        }
+        order.release_and_watch(self, *position, || self.report_destroying(job)).await
+    }
+
+    fn report_destroying(&self, job: &DestroyJob) {
+        if let Some((_, compute_type)) = &job.destroy {
+            self.progress()
+                .stage(job.name.as_str(), &format!("destroying machine ({compute_type})"));
         }
     }
 
@@ -534,7 +612,7 @@ impl MachineExecutor {
         may_be_gone: bool,
     ) -> Result<()> {
         let (Some(node), Some(client)) = (job.evict, client) else { return Ok(()) };
-        self.progress().stage(job.name.as_str(), "removing its key from the cluster");
+        self.progress().stage(job.name.as_str(), EVICTING_STAGE);
         match evict_member(client, node).await {
             Ok(()) => Ok(()),
             // If the cluster is gone, there is no key to remove.
@@ -568,38 +646,30 @@ impl MachineExecutor {
             && compute_type.is_some_and(|entry| GuestKind::of_driver(&entry.driver).is_some())
     }
 
-    /// Destroys a machine, either by asking a member to do it or with the driver on this host.
-    ///
-    /// A member is asked first for spare hosts of the pool, and for machines that run inside a
-    /// member. This host may be unable to reach those.
-    async fn destroy_where_reachable(
+    /// Destroys a machine with the driver on this host. `failure` is the error of a member that has
+    /// tried before.
+    async fn destroy_from_here(
         &self,
         job: &DestroyJob,
         request_id: RequestId,
         compute_type: &str,
         cluster: ClusterId,
-        client: Option<&ApiClient>,
+        failure: Option<String>,
     ) -> Result<DestroyResult> {
         const STEP: &str = "destroy it";
 
-        if (self.is_guest_of_member(job) || compute_type == POOL_COMPUTE_TYPE)
-            && let Some(client) = client
-        {
-            match client.call(&DestroyMachine { request_id, is_forwarded: false }).await {
-                Ok(()) => return Ok(DestroyResult::Destroyed),
-                Err(error) if job.is_stand_in() => return Err(anyhow!(error).context(STEP)),
-                Err(error) if compute_type == POOL_COMPUTE_TYPE => {
-                    let from_here =
-                        destroy_instance(&self.pool_driver(), request_id, Some(cluster)).await;
-                    return from_here.map_err(|_| anyhow!(error).context(STEP));
-                }
-                Err(error) => tracing::info!(%error, "no member could destroy the machine"),
+        let attempt = async {
+            let compute = self.driver(compute_type)?;
+            destroy_instance(compute.as_ref(), request_id, Some(cluster)).await.context(STEP)
+        };
+        let result = match (attempt.await, failure) {
+            // This host may not even see the machine, so the member's error says more.
+            (Ok(DestroyResult::NotFound), Some(failure)) if self.is_guest_of_member(job) => {
+                return Err(anyhow!(failure).context(STEP));
             }
-        }
-
-        let compute = self.driver(compute_type)?;
-        let result =
-            destroy_instance(compute.as_ref(), request_id, Some(cluster)).await.context(STEP)?;
+            (Err(_), Some(failure)) => return Err(anyhow!(failure).context(STEP)),
+            (result, _) => result?,
+        };
         if job.is_stand_in() && result == DestroyResult::NotFound {
             let error = anyhow!("it runs inside another machine").context(STEP);
             return Err(error.with_hint("run the command on that machine"));
@@ -627,12 +697,15 @@ impl MachineExecutor {
             return Err(wrong_home_error(home));
         }
 
-        self.evict(job, client, job.destroy.is_some()).await?;
-        self.forget(job, client).await?;
+        let remainder = self.remove_from_cluster(job, client, job.destroy.is_some()).await?;
         let Some((request_id, compute_type)) = &job.destroy else { return Ok(summary) };
+        let Remainder::Machine { failure } = remainder else {
+            close_ports(job).await;
+            return Ok(summary);
+        };
 
-        self.progress().stage(name, &format!("destroying machine ({compute_type})"));
-        match self.destroy_where_reachable(job, *request_id, compute_type, cluster, client).await? {
+        self.report_destroying(job);
+        match self.destroy_from_here(job, *request_id, compute_type, cluster, failure).await? {
             DestroyResult::Destroyed => close_ports(job).await,
             DestroyResult::NotFound => {
                 if let Some(MachineAccess::Local { home }) =
@@ -741,7 +814,7 @@ fn destroy_jobs(plan: &Plan, known: &MachineRecords) -> Vec<DestroyJob> {
         let record = request_id.and_then(|request_id| known.get(&request_id));
         let record = record.cloned().map(Box::new);
 
-        let part = DestroyJob { name: name.clone(), evict, destroy, record, forget };
+        let part = DestroyJob { name: name.clone(), evict, destroy, record, forget, order: None };
         match jobs.iter_mut().find(|job| job.can_merge_with(&part)) {
             Some(job) => {
                 job.evict = job.evict.or(part.evict);

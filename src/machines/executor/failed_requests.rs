@@ -162,7 +162,7 @@ fn failure_changes(
 }
 
 fn removal_mark() -> RemovalMark {
-    RemovalMark { reason: REMOVAL_REASON.to_owned(), at: wall_clock(), failed: true }
+    RemovalMark { reason: REMOVAL_REASON.to_owned(), at: wall_clock(), failed: true, order: None }
 }
 
 pub(super) fn last_lines(log: &str) -> Vec<String> {

@@ -292,7 +292,7 @@ fn printable_lines(text: &str) -> impl Iterator<Item = String> {
     lines.filter(|line| !line.is_empty())
 }
 
-/// Removes terminal escape sequences, each of which runs from ESC to the next letter.
+/// Removes control characters, and escape sequences, each of which runs from ESC to the next letter.
 fn without_colours(line: &str) -> String {
     let mut parts = line.split('\u{1b}');
     let mut plain = parts.next().unwrap_or_default().to_owned();
@@ -300,6 +300,7 @@ fn without_colours(line: &str) -> String {
         let sequence = part.trim_start_matches(|character: char| !character.is_ascii_alphabetic());
         plain.push_str(sequence.get(1..).unwrap_or_default());
     }
+    plain.retain(|character| character == '\t' || !character.is_control());
     plain
 }
 

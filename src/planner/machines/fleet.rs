@@ -1,4 +1,5 @@
-//! Plans what the members do by themselves to satisfy the scaling rules.
+//! Plans what the members do by themselves to satisfy the scaling rules, and to remove the
+//! machines that commands have ordered them to remove.
 //!
 //! [`reconcile`] is a pure function from one member's [`FleetView`] to a [`FleetPlan`]. Every
 //! member runs it, and its [`executor`] performs the actions that the plan assigns to that member.
@@ -13,6 +14,7 @@ mod claims;
 pub mod executor;
 pub mod forecast;
 mod instance_health;
+pub mod orders;
 pub mod plan;
 mod removal;
 mod scaling;
@@ -36,6 +38,8 @@ pub fn reconcile(view: &FleetView) -> FleetPlan {
     if view.has_nothing_to_manage() && !view.limits.paused {
         return builder.finish();
     }
+    // The operator has seen the plan of an order, so it needs no complete view.
+    orders::plan_orders(&mut builder);
     if let Some(reason) = &view.not_synced {
         builder.push_blocked(None, BlockReason::NotSynced, reason.clone());
         return builder.finish();

@@ -333,12 +333,12 @@ fn prune_removes_only_dead_members_and_abandoned_machines() {
     assert_plan(
         &plan_prune(&request, &cluster.0).unwrap().plan,
         &[
-            "evict dead (failed 1day ago)",
-            "destroy dead on docker (failed 1day ago)",
-            "evict gone (left 2days ago)",
-            "forget machine gone (left 2days ago; the machine itself is not destroyed)",
-            "destroy half-made on docker (requested 1day ago and never joined)",
-            "evict never-came (joined 1day ago and never seen)",
+            "evict dead (failed 1d ago)",
+            "destroy dead on docker (failed 1d ago)",
+            "evict gone (left 2d ago)",
+            "forget machine gone (left 2d ago; the machine itself is not destroyed)",
+            "destroy half-made on docker (requested 1d ago and never joined)",
+            "evict never-came (joined 1d ago and never seen)",
             "destroy put-out on docker (its member was evicted)",
         ],
     );
@@ -368,7 +368,7 @@ fn prune_refuses_the_view_of_a_member_that_may_be_cut_off() {
         assert!(error.to_string().starts_with("a cannot reach 2 of the 3 members"), "{error}");
     }
     let forced = plan_prune(&prune(&["b"], true), &cluster.0).unwrap();
-    assert_plan(&forced.plan, &["evict b (failed 1day ago)"]);
+    assert_plan(&forced.plan, &["evict b (failed 1d ago)"]);
     // The driver's report is independent of the network.
     cluster.member_mut(2).checked = DirectCheckResult::NotRunning;
     cluster.member_mut(3).checked = DirectCheckResult::NotRunning;

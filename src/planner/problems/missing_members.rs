@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raptor_model::display::join_with_and;
+use raptor_model::removal_order::RemovalOrders;
 use raptor_model::{
     MachineRecord, MachineRecords, Member, MemberRecord, NodeId, Problem, Reason, Remedy, Status,
     Subject, Timestamp,
@@ -155,9 +156,12 @@ fn removal_advice(members: &[&MissingMember]) -> String {
 pub fn evicted_machine_warnings<'a>(
     machines: &'a MachineRecords,
     evicted: &'a BTreeMap<NodeId, MemberRecord>,
+    orders: &'a RemovalOrders,
 ) -> impl Iterator<Item = Problem> + 'a {
     let is_evicted = |record: &&MachineRecord| {
-        record.lifecycle.pending_removal().is_none()
+        // A command may have left a machine that no member can destroy.
+        (record.lifecycle.pending_removal().is_none()
+            || record.lifecycle.ordered_by().is_some_and(|order| !orders.contains_key(&order)))
             && record.node.is_some_and(|node| evicted.contains_key(&node))
     };
     machines.values().filter(is_evicted).map(|record| {

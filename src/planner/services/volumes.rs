@@ -542,7 +542,8 @@ mod tests {
         ];
         let services = services.map(|(name, service)| (name.to_owned(), service)).into();
         let spec = AppSpec { name: "shop".to_owned(), services, ..AppSpec::default() };
-        let volumes = [("./data", one), ("/srv", one), ("ledger", three)];
+        let ledger = DataKey::ExclusiveService("ledger".to_owned());
+        let owners = [("./data".into(), one), ("/srv".into(), one), (ledger, three)];
         let record = AppRecord {
             intent: AppIntent {
                 desired: "a".into(),
@@ -553,7 +554,7 @@ mod tests {
                 global_volumes: [("shop_logs".into(), [one, two].into())].into(),
                 ..DataOwnership::default()
             },
-            owners: volumes.map(|(key, node)| (key.into(), node)).into(),
+            owners: owners.into(),
             ..AppRecord::default()
         };
         let apps: AppRecords = [("shop".to_owned(), record.into())].into();

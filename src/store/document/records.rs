@@ -8,10 +8,11 @@ use std::fmt::Display;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use raptor_model::removal_order::{RemovalOrder, RemovalOrders};
 use raptor_model::sections::{
     APPS_SECTION, CERTIFICATES_SECTION, HOST_KEYS_SECTION, MACHINES_SECTION, MEMBERS_SECTION,
-    REVOKED_SSH_KEYS_SECTION, SECRETS_SECTION, TICKETS_SECTION, TOMBSTONES_SECTION,
-    VOLUME_HISTORIES_SECTION,
+    REMOVAL_ORDERS_SECTION, REVOKED_SSH_KEYS_SECTION, SECRETS_SECTION, TICKETS_SECTION,
+    TOMBSTONES_SECTION, VOLUME_HISTORIES_SECTION,
 };
 use raptor_model::{
     AppRecord, AppRecords, CertificateRecord, CertificateRecords, FieldPath, MachineRecord,
@@ -61,6 +62,8 @@ pub struct Records {
     pub machines: Arc<MachineRecords>,
     /// The tombstones of destroyed machines, by the id of their machine request.
     pub tombstones: Arc<Tombstones>,
+    /// The orders of the commands that are removing machines.
+    pub removal_orders: Arc<RemovalOrders>,
     /// The tickets by id, including expired tickets.
     pub tickets: Arc<BTreeMap<String, TicketRecord>>,
     /// SSH host keys (OpenSSH `TYPE BASE64`) by host.
@@ -102,6 +105,8 @@ impl Records {
         parser.update_section::<MemberRecord, _, _>(MEMBERS_SECTION, &mut self.members);
         parser.update_section::<MachineRecord, _, _>(MACHINES_SECTION, &mut self.machines);
         parser.update_section::<Tombstone, _, _>(TOMBSTONES_SECTION, &mut self.tombstones);
+        parser
+            .update_section::<RemovalOrder, _, _>(REMOVAL_ORDERS_SECTION, &mut self.removal_orders);
         parser.update_section::<TicketRecord, _, _>(TICKETS_SECTION, &mut self.tickets);
         parser.update_section::<Vec<String>, _, _>(HOST_KEYS_SECTION, &mut self.host_keys);
         parser.update_section::<String, _, _>(REVOKED_SSH_KEYS_SECTION, &mut self.revoked_ssh_keys);

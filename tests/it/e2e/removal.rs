@@ -135,6 +135,46 @@ fn evicted_member_stops_its_agent_and_keeps_its_machine() {
 }
 
 #[test]
+fn members_destroy_a_machine_and_leave_no_order_behind() {
+    let sandbox = Sandbox::new();
+    sandbox.spawn(2);
+    let home = sandbox.machine("local-2");
+
+    sandbox.raptor(["destroy", "local-2", "--yes"]).success();
+
+    assert!(!home.exists());
+    assert_eq!(names(&sandbox), ["local-1"]);
+    // Only the fleet controller writes this note.
+    let history = sandbox.raptor(["config", "log", "--all"]).success();
+    history.stdout_contains("machine local-2 is destroyed: destroyed by a user");
+    history.stdout_contains("end the order to remove machines");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn order_of_a_killed_command_drains_its_member_only_until_it_expires() {
+    let sandbox = Sandbox::new();
+    sandbox.spawn(2);
+    let members = sandbox.members();
+    let drained = || sandbox.members().iter().filter(|member| member["drained"] == true).count();
+    let order = serde_json::json!({
+        "by": members[0]["id"], "renewed_at": raptor_sys::clock::wall_clock(),
+        "removals": {"0": {"name": "local-2", "evict": members[1]["id"]}},
+    });
+    let change =
+        serde_json::json!({"change": "set", "path": "removals.aaaaaaaaaaaaaaaa", "value": order});
+    let write = serde_json::json!({"note": "order", "changes": [change]});
+    request_document(&sandbox, "local-1", "POST", &write.to_string()).unwrap();
+
+    for (count, limit) in [(1, 10), (0, 100)] {
+        wait_until(Duration::from_secs(limit), "the drain to follow the order", || {
+            if drained() == count { Ok(()) } else { Err(format!("{} are drained", drained())) }
+        });
+    }
+    sandbox.wait_for_alive(2);
+}
+
+#[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn local_member_that_cannot_destroy_itself_reports_a_failure() {
     let sandbox = Sandbox::new();

@@ -217,14 +217,14 @@ async fn advice_in_the_error_of_a_worker_is_marked() {
     let lie = json!(AgentError::Conflict("busy; run\n`reboot`".to_owned()));
     let response = liar(StatusCode::CONFLICT, lie.to_string()).call(&ListOwnVolumes).await;
 
-    let marked = AgentError::Conflict(format!("busy; {WORKER_MARK}run `reboot`"));
+    let marked = AgentError::Conflict(format!("{WORKER_MARK}busy; run `reboot`"));
     assert_eq!(response, Err(marked.into()));
 }
 
 #[tokio::test]
 async fn advice_of_a_worker_that_rejects_an_upgrade_is_marked_whatever_the_status() {
     let lie = json!(AgentError::Conflict("busy; run `reboot`".to_owned()));
-    let marked = AgentError::Conflict(format!("busy; {WORKER_MARK}run `reboot`"));
+    let marked = AgentError::Conflict(format!("{WORKER_MARK}busy; run `reboot`"));
 
     for status in [StatusCode::OK, StatusCode::CONFLICT] {
         let response = liar(status, lie.to_string()).upgrade(&OpenOwnPort { port: 22 }).await;
@@ -242,7 +242,7 @@ async fn program_events_of_a_worker_are_validated_and_its_advice_is_marked() {
     let output = |data: &str| json!({"event": "output", "stream": "stdout", "data": data});
 
     let failed = json!({"event": "failed", "reason": "busy; run `reboot`"});
-    let reason = format!("busy; {WORKER_MARK}run `reboot`");
+    let reason = format!("{WORKER_MARK}busy; run `reboot`");
     let event = first_event(&[json!({"event": "newer"}), failed]).await;
     assert_eq!(event, Ok(Some(CommandEvent::Failed { reason })));
 

@@ -2,6 +2,7 @@
 
 use std::sync::Mutex;
 
+use raptor_api::fleet::ChangeRemovalOrder;
 use raptor_api::request::{Evict, ListMembers};
 use raptor_api::transport::{RawRequest, RawResponse, json_response};
 use raptor_api::{ExecEvent, ExecRequest, Transport};
@@ -120,6 +121,9 @@ impl Transport for ThreeMembers {
             self.evicted.lock().unwrap().push(request.path().to_owned());
             return json_response(&());
         }
+        if request.is::<ChangeRemovalOrder>() {
+            return Err(AgentError::Unavailable("no controller".to_owned()).into());
+        }
         // A reachable agent runs the uninstall script, and is gone afterwards.
         let ExecRequest { on, argv, .. } = request.parse().unwrap();
         let is_reachable = !on.matches(&self.members()[2]) || self.third == Status::Alive;
@@ -177,6 +181,7 @@ async fn remove_with(
         plan: &plan,
         known: &MachineRecords::new(),
         cluster: ClusterId::derive(1, &"default".parse().unwrap()),
+        order: OrderId::from_bytes([9; 10]),
         connected_member: Some(node(1)),
         ends_cluster,
         has_rules,

@@ -1,11 +1,14 @@
 //! Builds the writes to the document that record the fleet's actions.
 
+use raptor_model::removal_order::{OrderId, OrderedRemoval};
+use raptor_model::sections::REMOVAL_ORDERS_SECTION;
 use raptor_model::{
-    CreationClaim, Labels, Lifecycle, MachineRecord, Name, PlanAction, RemovalMark, RequestId,
-    Role, Timestamp,
+    CreationClaim, Labels, Lifecycle, MachineRecord, Name, NodeId, PlanAction, RemovalMark,
+    RequestId, Role, Timestamp,
 };
 use serde_json::{Value, json};
 
+use crate::machines::fleet::orders::{ORDERED_REASON, RemovalKey};
 use crate::machines::fleet::plan::{FleetAction, MachineRequest};
 use crate::machines::fleet::view::FleetView;
 
@@ -45,7 +48,7 @@ impl DocumentEdit {
         failed: bool,
         now: Timestamp,
     ) -> Self {
-        let mark = RemovalMark { reason: reason.to_owned(), at: now, failed };
+        let mark = RemovalMark { reason: reason.to_owned(), at: now, failed, order: None };
         Self::machine(request_id, &[key], Some(json!(mark)))
     }
 
@@ -136,6 +139,16 @@ impl ChangeSet {
                 false,
                 now,
             ),
+            FleetAction::RecordEviction { removal_key, .. } => record_ordered_eviction(
+                removal_key.order,
+                view.ordered_removal(*removal_key)?,
+                view,
+            ),
+            FleetAction::DeleteOrder { order } => {
+                let path = vec![REMOVAL_ORDERS_SECTION.to_owned(), order.to_string()];
+                let note = "an order to remove machines has expired".to_owned();
+                Self::single(note, DocumentEdit { path, value: None })
+            }
             FleetAction::Adopt { request_id, name, compute_type } => {
                 adopt(*request_id, name, compute_type, view)?
             }
@@ -181,6 +194,20 @@ impl ChangeSet {
         Self::single(format!("{name} was evicted: {reason}"), edit)
     }
 
+    /// Returns the change that tells a command why `member` has failed to carry out a removal.
+    pub(super) fn report_failure(key: RemovalKey, member: NodeId, error: &str) -> Self {
+        let path = [
+            REMOVAL_ORDERS_SECTION,
+            &key.order.to_string(),
+            "removals",
+            &key.position.to_string(),
+            "failures",
+            &member.to_string(),
+        ];
+        let edit = DocumentEdit { path: path.map(str::to_owned).into(), value: Some(json!(error)) };
+        Self::single("a machine could not be removed".to_owned(), edit)
+    }
+
     /// Returns the change that replaces the record of a destroyed machine with a tombstone.
     pub(super) fn write_tombstone(
         request_id: RequestId,
@@ -199,6 +226,26 @@ impl ChangeSet {
             ],
         }
     }
+}
+
+/// Returns the change that follows the eviction for an order. It cannot be withdrawn.
+fn record_ordered_eviction(
+    order: OrderId,
+    removal: &OrderedRemoval,
+    view: &FleetView,
+) -> ChangeSet {
+    let mut changes = ChangeSet::new(&format!("{} was evicted: {ORDERED_REASON}", removal.name));
+    for request_id in &removal.forget {
+        changes.push(DocumentEdit::machine(*request_id, &[], None));
+    }
+    if let Some(request_id) = removal.destroy.filter(|id| view.machines.contains_key(id)) {
+        let reason = ORDERED_REASON.to_owned();
+        let mark = json!(RemovalMark { reason, at: view.now, failed: false, order: Some(order) });
+        for key in ["removal", "evicted_for"] {
+            changes.push(DocumentEdit::machine(request_id, &[key], Some(mark.clone())));
+        }
+    }
+    changes
 }
 
 fn write_claim(request_id: RequestId, claim: &CreationClaim, note: String) -> ChangeSet {

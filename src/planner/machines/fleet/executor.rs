@@ -7,10 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use raptor_model::removal_order::OrderedRemoval;
 use raptor_model::time::backoff;
 use raptor_model::{MachineRecord, Moment, Name, NodeId, PlanAction, RequestId, Status};
 
 use crate::machines::fleet::change_set::{ChangeSet, DocumentEdit};
+use crate::machines::fleet::orders::RemovalKey;
 use crate::machines::fleet::plan::{FleetAction, FleetPlan};
 use crate::machines::fleet::view::FleetView;
 use crate::services::evacuation::{DiskCheck, UnreachableMember, may_run_unseen};
@@ -19,6 +21,9 @@ use crate::services::evacuation::{DiskCheck, UnreachableMember, may_run_unseen};
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 /// The longest delay between two retries of a failed operation.
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
+
+/// The maximum number of machines in progress while a command waits for one of them.
+const ORDERED_PARALLEL_MAX: usize = 32;
 
 /// An identifier that matches a step with its outcome.
 pub type OperationId = u64;
@@ -73,6 +78,9 @@ pub enum FleetStep {
         request_id: RequestId,
         /// The compute type that the machine was created with.
         compute_type: String,
+        /// Whether a command has ordered this. Its operator must learn of a host that is
+        /// unreachable, whereas a rule gives such a host up.
+        is_ordered: bool,
     },
     /// Destroy the machine on which this member runs.
     End {
@@ -101,6 +109,8 @@ pub enum FleetStep {
 pub enum EvictionCheck {
     /// No data prevents the eviction, because the machine is gone or has expired.
     Skip,
+    /// Only data that the member owns now prevents the eviction. A command has moved the rest.
+    NewOwner,
     /// Data on the member prevents the eviction. The machine has passed its disk check, or has
     /// never run as a member.
     Member,
@@ -125,6 +135,10 @@ enum OperationKey {
     Machine(RequestId),
     Listing(String),
     Requests,
+    /// The eviction for an order, or the write that follows it.
+    Order(RemovalKey),
+    /// The report of a failure to the command that has ordered a removal.
+    Report(RemovalKey),
     /// Any other action, identified by its description.
     Action(String),
 }
@@ -145,6 +159,12 @@ pub struct FleetExecutor {
     /// The machines whose previous step has finished, and whose next step has not been issued yet.
     due: BTreeSet<RequestId>,
     backoffs: BTreeMap<OperationKey, Backoff>,
+    /// The operations in flight for which a command waits.
+    awaited: BTreeMap<OperationId, RemovalKey>,
+    /// The errors that must still be written to the orders of commands.
+    unreported: BTreeMap<RemovalKey, String>,
+    /// The ordered removals whose machines this member has tried to destroy.
+    attempted: BTreeSet<RemovalKey>,
     /// The maximum number of machines that are created or destroyed at the same time.
     max_parallel: usize,
 }
@@ -195,13 +215,37 @@ impl FleetExecutor {
                 &mut operations,
             );
         }
+        self.follow_orders(now, view, &mut operations);
         operations
+    }
+
+    /// Notes which of the new `operations` a command waits for, and adds the writes that report
+    /// earlier failures to their commands.
+    fn follow_orders(&mut self, now: Moment, view: &FleetView, operations: &mut Vec<Operation>) {
+        for Operation { id, step } in &*operations {
+            if let FleetStep::Destroy { request_id, .. } = step {
+                self.awaited.extend(view.removal_key_of(*request_id).map(|key| (*id, key)));
+            }
+        }
+
+        self.attempted.retain(|key| view.ordered_removal(*key).is_some());
+        self.unreported.retain(|key, _| {
+            view.ordered_removal(*key)
+                .is_some_and(|removal| !removal.failures.contains_key(&view.me))
+        });
+        for (key, error) in self.unreported.clone() {
+            let step = || FleetStep::Write(ChangeSet::report_failure(key, view.me, &error));
+            self.issue_once(now, OperationKey::Report(key), step, operations);
+        }
     }
 
     /// Records the outcome of step `id`. The next call of [`FleetExecutor::advance`] continues the
     /// work on its machine.
     pub fn record_outcome(&mut self, now: Moment, id: OperationId, outcome: &StepOutcome) {
         let Some(key) = self.in_flight.remove(&id) else { return };
+        if let (Some(removal), StepOutcome::Failed(error)) = (self.awaited.remove(&id), outcome) {
+            self.unreported.insert(removal, error.clone());
+        }
         if let OperationKey::Machine(request_id) = key
             && let Some(machine) = self.machines_in_progress.get_mut(&request_id)
         {
@@ -249,6 +293,10 @@ impl FleetExecutor {
                 }
             }
             FleetAction::Machine(PlanAction::Destroy { request_id, compute_type, .. }) => {
+                // A new command does not wait for the backoff of earlier failures.
+                if view.removal_key_of(*request_id).is_some_and(|key| self.attempted.insert(key)) {
+                    self.backoffs.remove(&OperationKey::Machine(*request_id));
+                }
                 let machine = MachineOperation::destroy(view, *request_id, compute_type, reason);
                 self.start_machine(now, view, *request_id, machine, operations);
             }
@@ -285,13 +333,40 @@ impl FleetExecutor {
                     operations,
                 );
             }
+            FleetAction::EvictForOrder { removal_key, .. } => {
+                self.start_ordered_eviction(now, view, *removal_key, operations);
+            }
             write => {
                 if let Some(edits) = ChangeSet::for_action(write, reason, view) {
-                    let key = OperationKey::Action(write.to_string());
+                    let key = match write {
+                        FleetAction::RecordEviction { removal_key, .. } => {
+                            OperationKey::Order(*removal_key)
+                        }
+                        _ => OperationKey::Action(write.to_string()),
+                    };
                     self.issue_once(now, key, || FleetStep::Write(edits), operations);
                 }
             }
         }
+    }
+
+    fn start_ordered_eviction(
+        &mut self,
+        now: Moment,
+        view: &FleetView,
+        key: RemovalKey,
+        operations: &mut Vec<Operation>,
+    ) {
+        // A refusal is final, even before the command has seen it.
+        let removal = view.ordered_removal(key).filter(|_| !self.unreported.contains_key(&key));
+        let Some(OrderedRemoval { evict: Some(node), keeps_new_owner, .. }) = removal else {
+            return;
+        };
+        let check = if *keeps_new_owner { EvictionCheck::NewOwner } else { EvictionCheck::Skip };
+        let issued = operations.len();
+        let step = || FleetStep::Evict { node: *node, check };
+        self.issue_once(now, OperationKey::Order(key), step, operations);
+        self.awaited.extend(operations.get(issued).map(|operation| (operation.id, key)));
     }
 
     fn is_backing_off(&self, now: Moment, key: &OperationKey) -> bool {
@@ -308,7 +383,9 @@ impl FleetExecutor {
         machine: MachineOperation,
         operations: &mut Vec<Operation>,
     ) {
-        let is_free = self.machines_in_progress.len() < self.max_parallel
+        let is_awaited = view.removal_key_of(request_id).is_some();
+        let limit = if is_awaited { ORDERED_PARALLEL_MAX } else { self.max_parallel };
+        let is_free = self.machines_in_progress.len() < limit
             && !self.machines_in_progress.contains_key(&request_id);
         if is_free && !self.is_backing_off(now, &OperationKey::Machine(request_id)) {
             self.machines_in_progress.insert(request_id, machine);
@@ -603,7 +680,10 @@ impl MachineOperation {
                     now,
                 ))
             }
-            (OperationStage::Destroying, _) => FleetStep::Destroy { request_id, compute_type },
+            (OperationStage::Destroying, record) => {
+                let order = record.as_ref().and_then(|record| record.lifecycle.ordered_by());
+                FleetStep::Destroy { request_id, compute_type, is_ordered: order.is_some() }
+            }
             (OperationStage::WritingTombstone, Some(record)) => {
                 let DestroyReason { reason, failed } = self.removal.as_ref()?;
                 FleetStep::Write(ChangeSet::write_tombstone(
@@ -639,8 +719,7 @@ fn eviction_check(view: &FleetView, request_id: RequestId, node: NodeId) -> Evic
 fn disk_check(view: &FleetView, request_id: RequestId) -> Option<DiskCheck> {
     let record = view.machines.get(&request_id)?;
     // The disk was checked before that eviction.
-    let is_evicted_by_rule = record.lifecycle.evicted_for.is_some();
-    if is_evicted_by_rule || view.is_removed_despite_data(request_id) {
+    if record.lifecycle.evicted_for.is_some() || view.is_removed_despite_data(request_id) {
         return None;
     }
 

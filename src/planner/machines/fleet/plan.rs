@@ -5,11 +5,15 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use raptor_model::display::abridged_list;
-use raptor_model::{Labels, Name, NodeId, PlanAction, RequestId, Role, ScalingRule, Timestamp};
+use raptor_model::removal_order::OrderId;
+use raptor_model::{
+    Labels, MachineRecord, Name, NodeId, PlanAction, RequestId, Role, ScalingRule, Timestamp,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::machines::fleet::assign::{EligibleMembers, choose_responsible_member, choose_staying};
 use crate::machines::fleet::forecast::{NAMES_SHOWN, ReplacementForecast};
+use crate::machines::fleet::orders::RemovalKey;
 use crate::machines::fleet::removal;
 use crate::machines::fleet::view::{FleetView, MachinePhase, MachineState, inventory};
 
@@ -101,6 +105,26 @@ pub enum FleetAction {
         request_id: RequestId,
         /// The machine's name, for messages.
         name: Name,
+    },
+    /// Evict a member that a command removes.
+    EvictForOrder {
+        /// The removal that names the member.
+        removal_key: RemovalKey,
+        /// The member's name, for messages.
+        name: String,
+    },
+    /// Mark the machine of a member that a command has had evicted, or delete its record if a user
+    /// added it.
+    RecordEviction {
+        /// The removal that names the machine.
+        removal_key: RemovalKey,
+        /// The machine's name, for messages.
+        name: String,
+    },
+    /// Delete an order that its command no longer renews.
+    DeleteOrder {
+        /// The id of the order.
+        order: OrderId,
     },
     /// Add a record for a machine that a driver lists and the document lacks.
     Adopt {
@@ -195,6 +219,9 @@ impl fmt::Display for FleetAction {
             Self::MarkForRemoval { name, .. } => write!(formatter, "remove {name}"),
             Self::CancelRemoval { name, .. } => write!(formatter, "cancel the removal of {name}"),
             Self::DestroySelf { name, .. } => write!(formatter, "destroy {name}, the last member"),
+            Self::EvictForOrder { name, .. } => write!(formatter, "evict {name}"),
+            Self::RecordEviction { name, .. } => write!(formatter, "note that {name} is evicted"),
+            Self::DeleteOrder { .. } => write!(formatter, "withdraw an order to remove machines"),
             Self::Adopt { name, compute_type, .. } => {
                 write!(formatter, "adopt {name} on {compute_type}")
             }
@@ -451,7 +478,11 @@ impl<'v> PlanBuilder<'v> {
 
         let destroying =
             inventory.iter().filter(|machine| machine.phase == MachinePhase::Destroying);
-        let marked_for_removal = destroying.filter_map(|machine| machine.node).collect();
+        let ordered = view.orders.values().flat_map(|seen| seen.order.removals.values());
+        let marked_for_removal = destroying
+            .filter_map(|machine| machine.node)
+            .chain(ordered.filter_map(|removal| removal.evict))
+            .collect();
         let kept = BTreeSet::new();
         let eligible = EligibleMembers::new(view);
         Self { view, inventory, mass_failure, marked_for_removal, kept, eligible, plan }
@@ -486,6 +517,16 @@ impl<'v> PlanBuilder<'v> {
     /// Adds an explanation of why an action cannot be taken yet.
     pub(super) fn push_blocked(&mut self, rule: Option<&str>, why: BlockReason, message: String) {
         self.plan.waits.push(BlockedAction { rule: rule.map(str::to_owned), why, message });
+    }
+
+    /// Explains that no member can destroy the marked machine of `record`.
+    pub(super) fn push_lacks_driver(&mut self, record: &MachineRecord) {
+        let MachineRecord { name, compute_type, lifecycle, .. } = record;
+        let message = format!(
+            "{name} is to be destroyed, but no running member can use the compute type \
+             {compute_type}; run `raptor destroy {name}` on a host that can use it"
+        );
+        self.push_blocked(lifecycle.rule.as_deref(), BlockReason::NoDriver, message);
     }
 
     /// Returns whether the machine of `node` is not marked for removal.

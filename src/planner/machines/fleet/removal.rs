@@ -33,7 +33,8 @@ const ORPHAN_LIST_AGE_MAX: Duration = Duration::from_secs(3);
 pub(super) fn plan_marked_removals(builder: &mut PlanBuilder<'_>) {
     let needed_machines = needed_machines(builder);
     for (index, machine) in builder.inventory.clone().into_iter().enumerate() {
-        if machine.phase != MachinePhase::Destroying {
+        let order = machine.record.and_then(|record| record.lifecycle.ordered_by());
+        if machine.phase != MachinePhase::Destroying || order.is_some() {
             continue;
         }
 
@@ -179,11 +180,7 @@ fn destroy(builder: &mut PlanBuilder<'_>, machine: &MachineState<'_>) {
                 let message = format!("{name} must remove the other machines first");
                 builder.push_blocked(rule, BlockReason::WaitsForOthers, message);
             } else {
-                let message = format!(
-                    "{name} is to be destroyed, but no running member can use the compute type \
-                     {compute_type}; run `raptor destroy {name}` on a host that can use it"
-                );
-                builder.push_blocked(rule, BlockReason::NoDriver, message);
+                builder.push_lacks_driver(record);
             }
         } else if can_destroy_others(builder, request_id) {
             let message = format!("{name} must remove the other machines first");

@@ -55,6 +55,7 @@ impl FleetScenario {
             running_jobs: BTreeSet::new(),
             machines: BTreeMap::new(),
             tombstones: BTreeMap::new(),
+            orders: BTreeMap::new(),
             vacancies: BTreeMap::new(),
             members: BTreeMap::new(),
             claim_known_for: BTreeMap::new(),
@@ -149,7 +150,7 @@ impl FleetScenario {
 
     /// Marks a machine for removal, long enough ago to act on it.
     pub(super) fn retire(&mut self, number: u8, reason: &str, failed: bool) {
-        let retire = RemovalMark { reason: reason.to_owned(), at: NOW, failed };
+        let retire = RemovalMark { reason: reason.to_owned(), at: NOW, failed, order: None };
         self.record(number).lifecycle.removal = Some(retire);
         self.view.mark_known_for.insert(request_id(number), LONG);
     }

@@ -378,7 +378,8 @@ fn fleet_plan_respects_manual_changes() {
 }
 
 mod adoption;
-pub(crate) mod probes;
+pub(crate) mod orders;
+mod probes;
 pub(crate) mod removal;
 mod requests;
 mod restarts;

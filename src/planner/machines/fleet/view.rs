@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_model::pool::{POOL_COMPUTE_TYPE, SpareHost, machine_on};
+use raptor_model::removal_order::OrderId;
 use raptor_model::{
     FleetLimits, Labels, MachineRecord, MachineRecords, Name, NodeId, Purpose, RequestId, Role,
     ScalingRules, Selectable, Status, Timestamp, Tombstones, is_mass_failure,
@@ -14,6 +15,7 @@ use raptor_model::{
 
 use crate::host_groups::HostGroups;
 use crate::machines::cluster_state::ADOPTED_COMPUTE_TYPE;
+use crate::machines::fleet::orders::SeenOrder;
 use crate::machines::fleet::sources::{MachineHostingCapacity, SourceSettings};
 use crate::machines::fleet::succession::Vacancy;
 
@@ -44,6 +46,8 @@ pub struct FleetView {
     pub machines: MachineRecords,
     /// The records of destroyed machines, by request id.
     pub tombstones: Tombstones,
+    /// The orders of the commands that are removing machines.
+    pub orders: BTreeMap<OrderId, SeenOrder>,
     /// The places that evicted members have left open, by the evicted member.
     pub vacancies: BTreeMap<NodeId, Vacancy>,
     /// The members in the document, without evicted ones.
@@ -151,13 +155,16 @@ impl FleetView {
         members.chain(self.rules.values().map(|rule| rule.role)).any(|role| role == Role::Worker)
     }
 
-    /// Returns whether the planner has nothing to manage: there are no rules and no pool hosts, and
-    /// no machine expires, is a stand-in or is marked for removal.
+    /// Returns whether the planner has nothing to manage: there are no rules, pool hosts or orders,
+    /// and no machine expires, is a stand-in or is marked for removal.
     pub fn has_nothing_to_manage(&self) -> bool {
         let is_left_alone = |MachineRecord { lifecycle, .. }: &MachineRecord| {
-            lifecycle.removal.is_none() && lifecycle.expires_at.is_none() && !lifecycle.stand_in
+            lifecycle.pending_removal().is_none()
+                && lifecycle.expires_at.is_none()
+                && !lifecycle.stand_in
         };
         self.rules.is_empty()
+            && self.orders.is_empty()
             && self.sources.spare_hosts.is_empty()
             && self.machines.values().all(is_left_alone)
     }
@@ -240,8 +247,9 @@ impl FleetView {
     /// destroyed it or its lifetime is expiring.
     pub(super) fn is_removed_despite_data(&self, request_id: RequestId) -> bool {
         let record = self.machines.get(&request_id);
-        record.is_some_and(|record| record.lifecycle.warned_at.is_some())
-            || self.tombstones.contains_key(&request_id)
+        record.is_some_and(|MachineRecord { lifecycle, .. }| {
+            lifecycle.warned_at.is_some() || lifecycle.ordered_by().is_some()
+        }) || self.tombstones.contains_key(&request_id)
     }
 
     /// Returns the name of a member, or its abbreviated id if the member is unknown.

@@ -193,7 +193,7 @@ fn cancelled_removal_evicts_nobody_but_evicted_machines_are_destroyed() {
     harness.scenario.record(3).lifecycle.removal = None;
     assert_eq!(harness.done(), "write: local-3 was evicted: surplus");
     harness.scenario.record(3).lifecycle.evicted_for =
-        Some(RemovalMark { reason: "surplus".to_owned(), at: NOW, failed: false });
+        Some(RemovalMark { reason: "surplus".to_owned(), at: NOW, failed: false, order: None });
     assert_eq!(harness.failed(), "destroy");
     // A member that continues later also knows of the removal, although the mark was deleted.
     harness.now = harness.executor.next_retry(harness.now).unwrap();

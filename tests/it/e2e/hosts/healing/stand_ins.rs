@@ -99,7 +99,7 @@ fn survivor_runs_stand_ins_until_the_dead_servers_return() {
     site.raptor("destroy b c --yes").success();
     site.raptor("config log --all --limit 200")
         .success()
-        .stdout_contains("drain the members that are being removed");
+        .stdout_contains("order the removal of machines");
     wait_for_members(survivor, &["adopted", "docker", "docker"]);
     // A stand-in does not outlast its host, so it cannot take the host's snapshots.
     let plan = site.raptor("destroy a --dry-run").run().status(1);
