@@ -160,7 +160,7 @@ fn apps(nodes: &[NodeId]) -> (Vec<AppView>, MemberViews) {
         needs_docker: true,
         ..ServiceTarget::default()
     };
-    let services = (0..10).map(|number| (format!("s{number}"), target.clone())).collect();
+    let services = (0..10).map(|number| (format!("s{number}").into(), target.clone())).collect();
     let app = AppView {
         desired: "a".into(),
         last_good: Some("a".into()),
@@ -226,7 +226,7 @@ fn main() {
         let views = apps
             .iter()
             .enumerate()
-            .map(|(number, app)| (number.to_string(), app.clone()))
+            .map(|(number, app)| (number.to_string().into(), app.clone()))
             .collect();
         let took = median(|| {
             drop(std::hint::black_box(raptor_planner::services::plan::plan_all(&views, &members)));

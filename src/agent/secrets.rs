@@ -14,8 +14,8 @@ use raptor_api::request::StoredSecrets;
 use raptor_machines::cluster_key::{ClusterKeyError, full_members};
 use raptor_machines::{program, recovery_key};
 use raptor_model::{
-    ClusterRecords, FieldChange, NodeId, SecretExposure, SecretOwner, SecretRecord, Selector,
-    Timestamp,
+    AppName, ClusterRecords, FieldChange, NodeId, SecretExposure, SecretOwner, SecretRecord,
+    Selector, Timestamp,
 };
 use raptor_planner::fields;
 use raptor_planner::machines::Rewrap;
@@ -30,7 +30,7 @@ const KEY_ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// their own.
 pub(crate) async fn stored_secrets_of_app(
     vault: &Vault,
-    app: &str,
+    app: &AppName,
 ) -> Result<StoredSecrets, clock::RandomError> {
     let names = || -> Vec<String> {
         let records = vault.records();
@@ -308,7 +308,7 @@ mod tests {
         let secrets = raptor_store::document::Records::read(&here).secrets;
         let record = &secrets["token"];
         assert_eq!(record.current().unwrap().0, "new");
-        assert_eq!(record.app(), Some("shop"));
+        assert_eq!(record.app(), Some(&"shop".into()));
         assert_eq!(record.select.to_string(), "zone=home");
     }
 

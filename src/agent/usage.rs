@@ -75,7 +75,7 @@ impl UsageMeter {
 
     pub(crate) fn history(&self, request: &GetOwnUsageHistory) -> UsageHistory {
         let period = request.since_ms.map_or(Duration::MAX, Duration::from_millis);
-        lock(&self.history).export(wall_clock(), period, request.app.as_deref())
+        lock(&self.history).export(wall_clock(), period, request.app.as_ref())
     }
 
     async fn read(&self) -> Result<CounterSample, AgentError> {

@@ -32,6 +32,7 @@ use std::time::Duration;
 
 use raptor_api::AgentError;
 use raptor_machines::config::{ArtefactDirectory, Home};
+use raptor_model::AppName;
 use raptor_runtime::NamedLocks;
 use raptor_store::secrets::Vault;
 use raptor_sys::files::{create_directory, write_atomic};
@@ -93,9 +94,9 @@ pub(crate) struct VolumeState {
     work: NamedLocks,
     /// Announces the name of an app whose volumes a restore or a move is about to use, or has
     /// changed. The app's scheduled snapshot is then cancelled and scheduled again.
-    restored: watch::Sender<String>,
+    restored: watch::Sender<AppName>,
     /// The snapshots that have been unpacked for a move to this member, keyed by app name.
-    staged: Mutex<BTreeMap<String, restore::staging::StagedSnapshots>>,
+    staged: Mutex<BTreeMap<AppName, restore::staging::StagedSnapshots>>,
     /// Enforces [`SCHEDULED_COPIERS_MAX`].
     copiers: Semaphore,
     /// The earliest time at which `volumes.max_rate` allows the next byte to be sent.
@@ -119,7 +120,7 @@ impl VolumeState {
     }
 
     /// Cancels the app's scheduled snapshot if one is running, and takes the app's lock.
-    async fn lock_app(&self, app: &str) -> OwnedMutexGuard<()> {
+    async fn lock_app(&self, app: &AppName) -> OwnedMutexGuard<()> {
         self.restored.send_replace(app.to_owned());
         self.work.lock(app).await
     }
@@ -137,8 +138,8 @@ impl VolumeState {
 
     /// Returns the directory for an app's working files, such as the shadow copy of its volumes and
     /// restic's cache.
-    fn scratch(&self, app: &str) -> PathBuf {
-        self.home.services_directory().join("copies").join(app)
+    fn scratch(&self, app: &AppName) -> PathBuf {
+        self.home.services_directory().join("copies").join(app.as_str())
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use raptor_model::{LogStream, NodeId, Revision, TaskId, Timestamp};
+use raptor_model::{AppName, LogStream, NodeId, Revision, ServiceName, TaskId, Timestamp};
 use raptor_planner::services::survey::DataPlan;
 use serde::{Deserialize, Serialize};
 
@@ -13,14 +13,14 @@ use crate::one_off::CommandOptions;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanRequest {
     /// The name of the app to deploy.
-    pub app: String,
+    pub app: AppName,
     /// The revision to deploy.
     pub revision: Revision,
     /// The revision's specification, as canonical JSON.
     pub json: String,
     /// The jobs that the deploy would run.
     #[serde(default)]
-    pub jobs: BTreeSet<String>,
+    pub jobs: BTreeSet<ServiceName>,
     /// What the deploy would record about the app's data.
     #[serde(default)]
     pub data: DataPlan,
@@ -34,7 +34,7 @@ pub struct PlanRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandRequest {
     /// The name of the app that the task belongs to.
-    pub app: String,
+    pub app: AppName,
     /// A task id, or the name of a service, which selects that service's first ready task.
     pub target: String,
     /// The command to run inside the task, with its arguments.
@@ -60,10 +60,10 @@ pub struct TaskCommand {
 #[serde(default)]
 pub struct LogsRequest {
     /// The name of the app whose logs to read.
-    pub app: String,
+    pub app: AppName,
     /// Limits the response to the tasks of this service.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub service: Option<String>,
+    pub service: Option<ServiceName>,
     /// Limits the response to this many of the latest lines of each task.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tail: Option<usize>,

@@ -11,7 +11,7 @@ use http_body_util::BodyExt as _;
 use hyper::StatusCode;
 use hyper_util::rt::TokioIo;
 use raptor_model::sections::{APPS_SECTION, MACHINES_SECTION, VOLUME_HISTORIES_SECTION};
-use raptor_model::{ClusterRecords, MachineRecords, Member, NodeId};
+use raptor_model::{AppName, ClusterRecords, MachineRecords, Member, NodeId};
 use raptor_planner::fields::Field;
 use raptor_planner::services::status::AppStatus;
 use raptor_sys::wait::announce_if_slow;
@@ -375,11 +375,11 @@ impl ApiClient {
     /// `outage_max`.
     pub async fn watch_apps_until<T>(
         &self,
-        app: Option<&str>,
+        app: Option<&AppName>,
         outage_max: Duration,
         mut check: impl FnMut(Vec<AppStatus>) -> Option<T>,
     ) -> Result<T, ClientError> {
-        let mut request = WatchApps { app: app.map(str::to_owned), after: None };
+        let mut request = WatchApps { app: app.cloned(), after: None };
         let mut failing_since = None;
         loop {
             match self.call(&request).await {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::image::ImageBlob;
-use raptor_model::{Name, NodeId, Timestamp};
+use raptor_model::{AppName, Name, NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 /// A container image that at least one app needs.
@@ -12,7 +12,7 @@ pub struct AppImage {
     /// The image's reference, such as `nginx:1.27`.
     pub image: String,
     /// The apps that need the image.
-    pub apps: Vec<String>,
+    pub apps: Vec<AppName>,
     /// The members that have the image.
     pub nodes: Vec<Name>,
     /// The members that have not responded in time, and may have the image too.

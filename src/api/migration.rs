@@ -35,7 +35,7 @@ mod tests {
 
     #[test]
     fn lease_request_is_understood_by_agents_of_all_member_states() {
-        let id = json!(RepositoryId { app: "shop".to_owned(), owner: key(1).node_id() });
+        let id = json!(RepositoryId { app: "shop".into(), owner: key(1).node_id() });
         let terms = json!({
             "grantors": [key(2).node_id(), key(3).node_id()],
             "failover_ms": 20_000,

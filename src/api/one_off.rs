@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use raptor_model::{DataKey, Name, NodeId, Revision};
+use raptor_model::{AppName, DataKey, Name, NodeId, Revision, ServiceName};
 use serde::{Deserialize, Serialize};
 
 use crate::CommandRequest;
@@ -61,9 +61,9 @@ pub struct RunProgress {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PlaceRun {
     /// The name of the task's app.
-    pub app: String,
+    pub app: AppName,
     /// The service of which to run a one-off task.
-    pub service: String,
+    pub service: ServiceName,
 }
 
 /// The response to [`PlaceRun`]: where a one-off task will run.

@@ -15,8 +15,8 @@ use raptor_model::lease::LeaseState;
 use raptor_model::removal_order::RemovalProgress;
 use raptor_model::snapshot::RepositoryReport;
 use raptor_model::{
-    Attempt, ClusterRecords, Event, EventKind, Member, Name, NewEvent, NodeId, SchedulingStamp,
-    Timestamp,
+    AppName, Attempt, ClusterRecords, Event, EventKind, Member, Name, NewEvent, NodeId,
+    SchedulingStamp, Timestamp,
 };
 use raptor_planner::host_groups::HostGroups;
 use raptor_planner::machines::FleetPlan;
@@ -430,7 +430,7 @@ pub struct PreviewCommand(pub AppCommand);
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetAppSecrets {
     /// The name of the app.
-    pub app: String,
+    pub app: AppName,
 }
 
 /// The response to [`GetAppSecrets`]. It does not implement `Debug`, so that the secrets cannot end
@@ -608,7 +608,7 @@ pub struct ListApps;
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct WatchApps {
     /// Limits the response to this app. Changes of other apps then cause no traffic.
-    pub app: Option<String>,
+    pub app: Option<AppName>,
     /// The version in the previous response. If this is `None`, the agent responds at once.
     pub after: Option<String>,
 }
@@ -657,7 +657,7 @@ pub struct ListImages;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct GetAppReports {
     /// Limits the response to this app.
-    pub app: Option<String>,
+    pub app: Option<AppName>,
     /// The version that the caller already has. While the reports have this version, the response
     /// is delayed for up to a second.
     pub after: Option<String>,

@@ -11,7 +11,7 @@ use raptor_model::snapshot::{
     DataName, OmissionReason, RepositoryId, RepositoryReport, RepositorySpace, Snapshot,
     SnapshotKind,
 };
-use raptor_model::{Name, NodeId, Timestamp};
+use raptor_model::{AppName, Name, NodeId, ServiceName, Timestamp};
 use raptor_planner::services::evacuation::HistoryCopy;
 use raptor_planner::services::forks::ForkedUntil;
 use raptor_planner::services::plan::DataMove;
@@ -43,7 +43,7 @@ pub struct TakeSnapshot {
     /// The member that owns the volumes.
     pub node: NodeId,
     /// The app whose volumes to snapshot.
-    pub app: String,
+    pub app: AppName,
     /// Why the snapshot is taken.
     pub kind: SnapshotKind,
     /// The name to give the snapshot.
@@ -63,7 +63,7 @@ pub struct TakeSnapshot {
 impl TakeSnapshot {
     /// Creates a request that requires no particular volume, and that stores the snapshot on the
     /// standbys.
-    pub fn new(node: NodeId, app: &str, kind: SnapshotKind, name: &str) -> Self {
+    pub fn new(node: NodeId, app: &AppName, kind: SnapshotKind, name: &str) -> Self {
         Self {
             node,
             app: app.to_owned(),
@@ -324,9 +324,9 @@ pub enum PlanMoves {
     /// Plans the move of one service's data.
     Service {
         /// The name of the service's app.
-        app: String,
+        app: AppName,
         /// The service whose data should move.
-        service: String,
+        service: ServiceName,
         /// The member that should get the data. The caller must check that this member is not
         /// drained, because the coordinator may not know yet that a drain has just been cancelled.
         target: NodeId,

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use raptor_model::{Name, TaskId, Timestamp};
+use raptor_model::{AppName, Name, ServiceName, TaskId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 /// How long a member keeps its usage history, in seconds.
@@ -26,7 +26,7 @@ pub struct GetUsage {
     /// Limits the response to this member: a name, an id, or a unique prefix of an id.
     pub node: Option<String>,
     /// Limits the tasks in the response to those of this app.
-    pub app: Option<String>,
+    pub app: Option<AppName>,
 }
 
 /// Measures only the member that receives this request, and its tasks. Unlike [`GetUsage`], it is
@@ -40,7 +40,7 @@ pub struct GetUsageHistory {
     /// The member whose history to return: a name, an id, or a unique prefix of an id.
     pub node: String,
     /// Limits the services in the response to those of this app.
-    pub app: Option<String>,
+    pub app: Option<AppName>,
     /// How far back the response goes, in milliseconds. The default and the maximum are 24 hours.
     pub since_ms: Option<u64>,
 }
@@ -50,7 +50,7 @@ pub struct GetUsageHistory {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetOwnUsageHistory {
     /// Limits the services in the response to those of this app.
-    pub app: Option<String>,
+    pub app: Option<AppName>,
     /// How far back the response goes, in milliseconds. The default and the maximum are 24 hours.
     pub since_ms: Option<u64>,
 }
@@ -137,9 +137,9 @@ pub struct TaskUsage {
     /// The task that was measured.
     pub id: TaskId,
     /// The name of the task's app.
-    pub app: String,
+    pub app: AppName,
     /// The name of the task's service.
-    pub service: String,
+    pub service: ServiceName,
     /// The member that runs the task.
     pub node: Name,
     /// The task's CPU, memory, disk and network usage.
@@ -186,9 +186,9 @@ impl UsageHistory {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ServiceHistory {
     /// The name of the service's app.
-    pub app: String,
+    pub app: AppName,
     /// The service's name within its app.
-    pub service: String,
+    pub service: ServiceName,
     /// Whether the service still ran on the member at the latest sample.
     pub is_running: bool,
     /// The sum of the usage of the service's tasks in each interval.

@@ -1,6 +1,6 @@
 //! The API's types for the volumes on a member.
 
-use raptor_model::Name;
+use raptor_model::{AppName, Name};
 use raptor_planner::services::evacuation::{FoundVolume, VolumeListing};
 use raptor_planner::services::volumes::AppVolume;
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,7 @@ pub struct VolumeReport {
     /// The directory that contains the volume's data on that member.
     pub path: String,
     /// The apps whose services use the volume.
-    pub apps: Vec<String>,
+    pub apps: Vec<AppName>,
     /// The total size of the volume's files, or `None` if the agent cannot read them.
     #[serde(default)]
     pub size_bytes: Option<u64>,

@@ -38,7 +38,7 @@ pub(crate) mod waiting;
 
 use std::str::FromStr;
 
-use raptor_model::{ClusterRecords, RELEASE_VERSION};
+use raptor_model::{AppName, ClusterRecords, RELEASE_VERSION, ServiceName};
 use raptor_planner::services::status::{AppStatus, ServiceReport};
 
 use crate::connect::agent::Connection;
@@ -49,7 +49,7 @@ use crate::error::CommandError;
 /// ones.
 pub(crate) fn reject_newer_app_records(
     document: &ClusterRecords,
-    is_selected: impl Fn(&str) -> bool,
+    is_selected: impl Fn(&AppName) -> bool,
 ) -> Result<(), CommandError> {
     let mut apps = document.deployed_apps().into_iter().filter(|(name, _)| is_selected(name));
     match apps.find(|(_, app)| !app.is_fully_readable()) {
@@ -115,7 +115,7 @@ pub struct ServiceSelector {
     /// service.
     first: String,
     /// The part after the slash, if there is one.
-    service: Option<String>,
+    service: Option<ServiceName>,
 }
 
 impl FromStr for ServiceSelector {
@@ -123,10 +123,10 @@ impl FromStr for ServiceSelector {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (first, service) = match text.split_once('/') {
-            Some((app, service)) => (app, Some(service.to_owned())),
+            Some((app, service)) => (app, Some(ServiceName::from(service))),
             None => (text, None),
         };
-        if first.is_empty() || service.as_ref().is_some_and(String::is_empty) {
+        if first.is_empty() || service.as_ref().is_some_and(|service| service.is_empty()) {
             return Err("write APP/SERVICE, such as shop/web".to_owned());
         }
         Ok(Self { first: first.to_owned(), service })
@@ -136,10 +136,10 @@ impl FromStr for ServiceSelector {
 impl ServiceSelector {
     /// Returns the name of the service that this selector would name in `app`, without checking
     /// that it exists. Returns `None` if the selector names a service of another app.
-    pub fn service_of(&self, app: &str) -> Option<String> {
+    pub fn service_of(&self, app: &AppName) -> Option<ServiceName> {
         match &self.service {
-            Some(service) => (self.first == app).then(|| service.clone()),
-            None => Some(self.first.clone()),
+            Some(service) => (self.first == app.as_str()).then(|| service.clone()),
+            None => Some(self.first.as_str().into()),
         }
     }
 
@@ -155,7 +155,7 @@ impl ServiceSelector {
         apps: &'a [AppStatus],
     ) -> Result<(&'a AppStatus, Option<&'a ServiceReport>), CommandError> {
         let current = if self.service.is_none() { current::current_app() } else { None };
-        let current_status = apps.iter().find(|app| Some(&app.app) == current.as_ref());
+        let current_status = apps.iter().find(|app| Some(app.app.as_str()) == current.as_deref());
         if self.first == CURRENT_APP {
             let error =
                 CommandError::usage("name an app: there is no Compose file in this directory");
@@ -170,12 +170,13 @@ impl ServiceSelector {
         }
 
         if let Some(app) = current_status
-            && let Some(service) = app.services.iter().find(|service| service.service == self.first)
+            && let Some(service) =
+                app.services.iter().find(|service| service.service == self.first.as_str())
         {
             return Ok((app, Some(service)));
         }
 
-        if let Some(app) = apps.iter().find(|app| app.app == self.first) {
+        if let Some(app) = apps.iter().find(|app| app.app == self.first.as_str()) {
             let Some(name) = &self.service else { return Ok((app, None)) };
             let service = app.services.iter().find(|service| service.service == *name);
             let known = app.services.iter().map(|service| service.service.as_str());
@@ -188,7 +189,7 @@ impl ServiceSelector {
             apps.iter().flat_map(|app| app.services.iter().map(move |service| (app, service)));
         let mut found = Vec::new();
         if self.service.is_none() {
-            found.extend(services.filter(|(_, service)| service.service == self.first));
+            found.extend(services.filter(|(_, service)| service.service == self.first.as_str()));
         }
         match found.as_slice() {
             [] => Err(self.unknown_name_error(apps)),

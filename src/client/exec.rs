@@ -95,7 +95,9 @@ pub async fn split_targets_and_command(
 
     let is_service = |word: &str| {
         on.is_none()
-            && apps.iter().any(|(app, record)| app == word || is_deployed(Some(record), word))
+            && apps
+                .iter()
+                .any(|(app, record)| app == word || is_deployed(Some(record), &word.into()))
     };
     if !starts_with_member(&words, &names, is_service)? {
         return Ok((on.unwrap_or_default(), words));

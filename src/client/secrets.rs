@@ -14,8 +14,8 @@ use raptor_machines::config::{Home, identity_file};
 use raptor_machines::executor::backup_signing_key_change;
 use raptor_machines::recovery_key;
 use raptor_model::{
-    AppRecord, ClusterId, ClusterRecords, EncryptedValue, EventKind, FieldChange, FieldPath,
-    Member, Name, NodeId, Problem, SecretOwner, SecretRecord, Selector,
+    AppName, AppRecord, ClusterId, ClusterRecords, EncryptedValue, EventKind, FieldChange,
+    FieldPath, Member, Name, NodeId, Problem, SecretOwner, SecretRecord, Selector,
 };
 use raptor_planner::fields;
 use raptor_planner::fields::RecoveryKeyRecord;
@@ -164,7 +164,7 @@ pub(crate) fn users_of(document: &ClusterRecords, name: &Name) -> Vec<String> {
 }
 
 /// Returns the secrets that deploys of `app` have stored, and that nothing else needs.
-pub(crate) fn secrets_exclusive_to_app(document: &ClusterRecords, app: &str) -> Vec<Name> {
+pub(crate) fn secrets_exclusive_to_app(document: &ClusterRecords, app: &AppName) -> Vec<Name> {
     let owner = SecretOwner::App(app.to_owned());
     let user = format!("the app {app}");
 

@@ -10,7 +10,7 @@ use raptor_api::usage::{
 };
 use raptor_api::{ClientError, find_member};
 use raptor_model::time::millis;
-use raptor_model::{Member, Name};
+use raptor_model::{AppName, Member, Name};
 use serde::Serialize;
 
 use crate::connect::agent::Connection;
@@ -27,7 +27,7 @@ pub enum Scope {
     /// The member with this name, and its tasks.
     Member(Name),
     /// The tasks of the app with this name.
-    App(String),
+    App(AppName),
 }
 
 impl Scope {
@@ -48,7 +48,7 @@ impl Scope {
 
         let apps = connection.client.apps().await?;
         if apps.iter().any(|status| status.app == target) {
-            return Ok(Self::App(target.to_owned()));
+            return Ok(Self::App(target.into()));
         }
         if let Ok(member) = find_member(&members, target) {
             return Ok(Self::Member(member.name.clone()));
@@ -68,7 +68,7 @@ impl Scope {
         }
     }
 
-    fn app(&self) -> Option<String> {
+    fn app(&self) -> Option<AppName> {
         match self {
             Self::App(app) => Some(app.clone()),
             Self::Cluster | Self::Member(_) => None,

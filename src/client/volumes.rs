@@ -24,8 +24,8 @@ use raptor_model::sections::{APPS_SECTION, MACHINES_SECTION, VOLUME_HISTORIES_SE
 use raptor_model::shell::quote_for_hint;
 use raptor_model::volume_history::PendingDeletion;
 use raptor_model::{
-    AppRecords, ClusterRecords, DataKey, EventKind, FieldChange, MachineRecords, Member, Name,
-    NodeId,
+    AppName, AppRecords, ClusterRecords, DataKey, EventKind, FieldChange, MachineRecords, Member,
+    Name, NodeId,
 };
 use raptor_planner::fields;
 use raptor_planner::services::deletions::pending_deletions;
@@ -49,7 +49,7 @@ use crate::volumes::offsite::replicated_volume_groups;
 /// Volumes on unreachable members come last.
 pub(crate) fn volumes_exclusive_to_app(
     document: &ClusterRecords,
-    app: &str,
+    app: &AppName,
     known: &[VolumeReport],
     members: &[Member],
 ) -> Vec<VolumeReport> {
@@ -57,7 +57,7 @@ pub(crate) fn volumes_exclusive_to_app(
     let used = app_volumes(&apps);
     let is_own = |report: &&VolumeReport| {
         let mut users = used.iter().filter(|volume| volume.name == report.name).peekable();
-        users.peek().is_some() && users.all(|volume| volume.app == app && !volume.is_external)
+        users.peek().is_some() && users.all(|volume| volume.app == *app && !volume.is_external)
     };
     let has_history_there = |report: &VolumeReport| {
         let member = members.iter().find(|member| Some(&member.name) == report.node.as_ref());
@@ -100,7 +100,7 @@ pub(crate) fn planned_deletions(
 /// must include the removed apps.
 pub(crate) fn undeleted_volumes(
     apps: &AppRecords,
-    app: &str,
+    app: &AppName,
     known: &[VolumeReport],
     members: &[Member],
 ) -> Vec<VolumeReport> {
@@ -128,7 +128,7 @@ pub(crate) fn undeleted_volumes(
 /// `service rm --volumes` keeps.
 pub(crate) fn describe_kept_data(
     document: &ClusterRecords,
-    app: &str,
+    app: &AppName,
     members: &[Member],
 ) -> Vec<String> {
     let Some(record) = document.deployed_app(app) else { return Vec::new() };
@@ -170,7 +170,7 @@ fn record_left_data(
     document: &ClusterRecords,
     node: NodeId,
     name: &str,
-    app: &str,
+    app: &AppName,
 ) -> Option<FieldChange> {
     change_to_record_leftover_data(&document.machines(), node, name, app)
 }

@@ -43,7 +43,7 @@ pub(super) fn render(reader: &Reader<'_>) -> Json {
 
     if let Some(services) = root.get_mut("services").and_then(Json::as_object_mut) {
         services.retain(|name, service| {
-            let Some(spec) = app.services.get(name) else { return false };
+            let Some(spec) = app.services.get(name.as_str()) else { return false };
             inline_resolved_values(service, spec);
             true
         });
@@ -74,7 +74,7 @@ fn inline_resolved_values(service: &mut Json, spec: &ServiceSpec) {
         }
     }
     if let Some(Json::Object(others)) = service.get_mut("depends_on") {
-        others.retain(|other, _| spec.depends_on.contains_key(other));
+        others.retain(|other, _| spec.depends_on.contains_key(other.as_str()));
     }
 }
 

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use raptor_model::ServiceName;
+
 use crate::engine_options;
 use crate::fields::PairValue;
 use crate::load::resolve_lexically;
@@ -120,7 +122,8 @@ pub(super) fn read_base_builds(reader: &mut Reader<'_>, services: &Map) {
     let location_of = |name: &str| build_of(name).map_or_default(|node| node.location);
 
     let mut bases = BTreeMap::new();
-    let mut pending: Vec<(String, Build)> = reader.reading.builds.clone().into_iter().collect();
+    let mut pending: Vec<(ServiceName, Build)> =
+        reader.reading.builds.clone().into_iter().collect();
     while let Some((user, build)) = pending.pop() {
         for name in build.base_services() {
             if bases.contains_key(name) {
@@ -134,8 +137,8 @@ pub(super) fn read_base_builds(reader: &mut Reader<'_>, services: &Map) {
             };
             let known = reader.reading.builds.get(name).cloned();
             if let Some(base) = known.or_else(|| read(reader, node)) {
-                pending.push((name.to_owned(), base.clone()));
-                bases.insert(name.to_owned(), base);
+                pending.push((name.into(), base.clone()));
+                bases.insert(ServiceName::from(name), base);
             }
         }
     }

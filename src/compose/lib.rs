@@ -42,7 +42,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::{fmt, io};
 
-use raptor_model::AppSpec;
+use raptor_model::{AppName, AppSpec, ServiceName};
 use zeroize::Zeroizing;
 
 pub use config::to_yaml;
@@ -60,7 +60,7 @@ pub struct ReadRequest {
     pub directory: String,
     /// The app's name. `None` means `COMPOSE_PROJECT_NAME`, else the files' `name:`, else the
     /// directory's name.
-    pub app: Option<String>,
+    pub app: Option<AppName>,
     /// The environment files to load. If empty, raptor uses `COMPOSE_ENV_FILES`, or else an
     /// optional `.env`.
     pub env_files: Vec<String>,
@@ -70,7 +70,7 @@ pub struct ReadRequest {
     pub profiles: BTreeSet<String>,
     /// The services that the user named on the command line. Naming a service activates its
     /// profiles.
-    pub services: Vec<String>,
+    pub services: Vec<ServiceName>,
 }
 
 /// The reason why a project file cannot be used. The message omits the path, which the caller adds.
@@ -146,19 +146,19 @@ pub struct ParsedProject {
     pub app: AppSpec,
     /// The names of the app's services that are included only because one of their profiles is
     /// active.
-    pub behind_profile: BTreeSet<String>,
+    pub behind_profile: BTreeSet<ServiceName>,
     /// The names of the services that the files define, but that `app` lacks because none of their
     /// profiles is active.
-    pub inactive: BTreeSet<String>,
+    pub inactive: BTreeSet<ServiceName>,
     /// The absolute path of the project directory.
     pub directory: String,
     /// The absolute paths of the project's Compose files, in the order in which they were merged.
     pub files: Vec<String>,
     /// The images to build before the deploy, keyed by service name.
-    pub builds: BTreeMap<String, Build>,
+    pub builds: BTreeMap<ServiceName, Build>,
     /// The builds whose images other builds use as `service:NAME`, keyed by service name. They have
     /// no cycle.
-    pub base_builds: BTreeMap<String, Build>,
+    pub base_builds: BTreeMap<ServiceName, Build>,
     /// Secrets to store in the cluster before the deploy.
     pub secrets: Vec<NewSecret>,
     /// Warnings about settings that raptor ignores or treats differently. They do not prevent the

@@ -368,7 +368,8 @@ pub(super) fn read_process_files(reader: &mut Reader<'_>, node: &Node) -> Vec<Mo
 pub(super) fn read_volumes_from(reader: &mut Reader<'_>, services: &Map) {
     let known = reader.reading.app.services.clone();
     for (name, service) in &mut reader.reading.app.services {
-        let Some(node) = services.get(name).and_then(|node| node.get("volumes_from")) else {
+        let Some(node) = services.get(name.as_str()).and_then(|node| node.get("volumes_from"))
+        else {
             continue;
         };
         let mut mounts: Vec<Mount> = Vec::new();
@@ -390,8 +391,8 @@ pub(super) fn read_volumes_from(reader: &mut Reader<'_>, services: &Map) {
             if reader.diagnostics.check_budget(item.location).is_none() {
                 return;
             }
-            service.depends_on.entry(other.to_owned()).or_default();
-            service.volumes_from.insert(other.to_owned());
+            service.depends_on.entry(other.into()).or_default();
+            service.volumes_from.insert(other.into());
             for mount in &source.mounts {
                 let read_only = mount.read_only || mode == "ro";
                 add_or_replace(&mut mounts, Mount { read_only, ..mount.clone() });
@@ -425,7 +426,7 @@ fn reject_unshared_mounts(
     }
 
     for other in &service.volumes_from {
-        let inherited = services.get(other).and_then(|node| node.get("volumes_from"));
+        let inherited = services.get(other.as_str()).and_then(|node| node.get("volumes_from"));
         for text in inherited.into_iter().flat_map(Node::items).filter_map(Node::text) {
             let third = text.split_once(':').map_or(text, |(name, _)| name);
             if !service.volumes_from.contains(third) {

@@ -69,7 +69,7 @@ pub(super) fn share_written_paths(reader: &mut Reader<'_>, nodes: &Map) {
     let directory = &reader.request.directory;
     for (name, service) in &mut reader.reading.app.services {
         mark_live_data_mounts(service, &written);
-        let node = nodes.get(name).map(|node| node.get("volumes").unwrap_or(node));
+        let node = nodes.get(name.as_str()).map(|node| node.get("volumes").unwrap_or(node));
         let location = node.map_or_default(|node| node.location);
         let has_replicas = matches!(service.replicas, Replicas::Count(2..) | Replicas::Global);
         for mount in project_paths(service) {

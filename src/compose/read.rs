@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use raptor_model::service::{PullPolicy, Replicas, RestartCondition, Runtime};
-use raptor_model::{ServiceSpec, limits};
+use raptor_model::{ServiceName, ServiceSpec, limits};
 
 use crate::dotenv::Variables;
 use crate::fields::{self, Diagnostics};
@@ -112,7 +112,7 @@ pub fn read(request: &ReadRequest, files: &dyn ProjectFiles) -> ParsedProject {
 
     let mut diagnostics = std::mem::take(&mut loader.diagnostics);
     let mut reading = ParsedProject::default();
-    reading.app.name.clone_from(&name);
+    reading.app.name = name.as_str().into();
     reading.directory.clone_from(&request.directory);
     reading.files.clone_from(&request.files);
     if name.is_empty() {
@@ -159,7 +159,11 @@ pub fn find_app_name(request: &ReadRequest, files: &dyn ProjectFiles) -> Option<
 
 fn find_name(request: &ReadRequest, loader: &mut Loader<'_>, variables: &Variables) -> String {
     let directory = request.directory.rsplit('/').next().unwrap_or_default();
-    let named = request.app.clone().or_else(|| variables.get("COMPOSE_PROJECT_NAME").cloned());
+    let named = request
+        .app
+        .clone()
+        .map(String::from)
+        .or_else(|| variables.get("COMPOSE_PROJECT_NAME").cloned());
     let named =
         named.filter(|name| !name.is_empty()).or_else(|| loader.read_project_name(variables));
     app_name(named.as_deref().filter(|name| !name.is_empty()).unwrap_or(directory))
@@ -209,13 +213,14 @@ impl Reader<'_> {
                 || wanted.iter().any(|profile| profiles.contains(profile));
             if is_active {
                 check_name(&mut self.diagnostics, name, node.location);
-                let service = service::read(self, name, node);
+                let name = ServiceName::from(name.as_str());
+                let service = service::read(self, &name, node);
                 if self.diagnostics.check_budget(node.location).is_none() {
                     return;
                 }
                 self.reading.app.services.insert(name.clone(), service);
                 if !wanted.is_empty() {
-                    self.reading.behind_profile.insert(name.clone());
+                    self.reading.behind_profile.insert(name);
                 }
             } else {
                 inactive.insert(name.as_str());
@@ -234,12 +239,12 @@ impl Reader<'_> {
         read_shared_networks(self, services);
         self.check_container_names(services);
         for (service, alias) in std::mem::take(&mut self.link_aliases) {
-            if let Some(service) = self.reading.app.services.get_mut(&service) {
+            if let Some(service) = self.reading.app.services.get_mut(service.as_str()) {
                 service.aliases.insert(alias);
             }
         }
         self.check_dependencies(services, &inactive);
-        self.reading.inactive = inactive.into_iter().map(str::to_owned).collect();
+        self.reading.inactive = inactive.into_iter().map(ServiceName::from).collect();
         self.check_replicas(services);
         self.drop_unused();
         resources::check_failover(self);
@@ -273,8 +278,8 @@ impl Reader<'_> {
     /// Records errors for dependency cycles and missing required dependencies, and drops
     /// dependencies that are missing.
     fn check_dependencies(&mut self, nodes: &Map, inactive: &BTreeSet<&str>) {
-        let names: BTreeSet<String> = self.reading.app.services.keys().cloned().collect();
-        let known: Vec<&str> = names.iter().map(String::as_str).collect();
+        let names: BTreeSet<ServiceName> = self.reading.app.services.keys().cloned().collect();
+        let known: Vec<&str> = names.iter().map(ServiceName::as_str).collect();
         let location = |name: &str| {
             let node = nodes.get(name);
             let node = node.and_then(|node| node.get("depends_on").or(Some(node)));
@@ -308,7 +313,8 @@ impl Reader<'_> {
     fn check_container_names(&mut self, nodes: &Map) {
         let mut known = BTreeMap::new();
         for name in self.reading.app.services.keys() {
-            let Some(node) = nodes.get(name).and_then(|node| node.get("container_name")) else {
+            let Some(node) = nodes.get(name.as_str()).and_then(|node| node.get("container_name"))
+            else {
                 continue;
             };
             let Some(text) = node.text() else { continue };
@@ -321,7 +327,7 @@ impl Reader<'_> {
 
     fn check_replicas(&mut self, nodes: &Map) {
         if let Err(error) = limits::check_replicas(&self.reading.app.services) {
-            let location = nodes.get(error.service()).map_or_default(|node| node.location);
+            let location = nodes.get(error.service().as_str()).map_or_default(|node| node.location);
             self.diagnostics.reject(
                 location,
                 error.to_string(),
@@ -330,7 +336,7 @@ impl Reader<'_> {
         }
 
         for (name, service) in &self.reading.app.services {
-            let node = nodes.get(name).and_then(|node| node.get("container_name"));
+            let node = nodes.get(name.as_str()).and_then(|node| node.get("container_name"));
             if let (Some(node), Replicas::Count(2..) | Replicas::Global) = (node, service.replicas)
             {
                 let reason = "all replicas share the name in `container_name`";
@@ -375,13 +381,13 @@ fn check_name(diagnostics: &mut Diagnostics, name: &str, location: Location) {
 
 /// Returns a service that is part of a `depends_on` cycle or depends on one, or `None` if there is
 /// no cycle.
-fn find_cycle(services: &BTreeMap<String, ServiceSpec>) -> Option<String> {
-    let mut left: BTreeMap<&String, BTreeSet<&String>> = services
+fn find_cycle(services: &BTreeMap<ServiceName, ServiceSpec>) -> Option<ServiceName> {
+    let mut left: BTreeMap<&ServiceName, BTreeSet<&ServiceName>> = services
         .iter()
         .map(|(name, service)| (name, service.depends_on.keys().collect()))
         .collect();
     loop {
-        let ready: Vec<&String> =
+        let ready: Vec<&ServiceName> =
             left.iter().filter(|(_, needs)| needs.is_empty()).map(|(name, _)| *name).collect();
         if ready.is_empty() {
             return left.keys().next().map(|name| (*name).clone());
@@ -404,16 +410,16 @@ pub(super) fn is_shared_network(mode: &str) -> bool {
 /// Resolves `network_mode: service:NAME` and `container:NAME`, and makes each such service depend
 /// on its target.
 pub(super) fn read_shared_networks(reader: &mut Reader<'_>, services: &Map) {
-    let names: Vec<String> = reader.reading.app.services.keys().cloned().collect();
+    let names: Vec<ServiceName> = reader.reading.app.services.keys().cloned().collect();
     let text = |service: &str, key: &str| services.get(service)?.get(key).and_then(Node::text);
     for (name, service) in &mut reader.reading.app.services {
         let Some(mode) = text(name, "network_mode").filter(|mode| is_shared_network(mode)) else {
             continue;
         };
-        let location = services.get(name).and_then(|service| service.get("network_mode"));
+        let location = services.get(name.as_str()).and_then(|service| service.get("network_mode"));
         let location = location.map_or_default(|node| node.location);
-        let is_meant = |other: &&String| match mode.split_once(':') {
-            Some(("service", meant)) => meant == *other,
+        let is_meant = |other: &&ServiceName| match mode.split_once(':') {
+            Some(("service", meant)) => meant == other.as_str(),
             Some((_, container)) => text(other, "container_name") == Some(container),
             None => false,
         };
@@ -515,7 +521,7 @@ pub(super) fn read_single_service(reader: &mut Reader<'_>) {
     let name = root.get("name").and_then(Node::text).unwrap_or("main").to_owned();
     check_name(diagnostics, &name, root.get("name").map_or(location, |node| node.location));
     reader.reading.app.networks.entry("default".to_owned()).or_default();
-    reader.reading.app.services.insert(name, spec);
+    reader.reading.app.services.insert(name.into(), spec);
 }
 
 /// Returns the command of a process in the single-service format. A string is run by `/bin/sh -c`,

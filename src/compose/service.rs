@@ -8,7 +8,7 @@ use raptor_model::service::{
     Dependency, DependencyCondition, HealthTest, Healthcheck, LifecycleCommand, Mount, MountSource,
     NetworkMode, PortProtocol, PublishedPort, PullPolicy, Runtime, SECRET_REFERENCE, UpdateOrder,
 };
-use raptor_model::{HashKey, Schedule, ServiceSpec};
+use raptor_model::{HashKey, Schedule, ServiceName, ServiceSpec};
 
 use crate::fields::{self, Diagnostics, PairValue};
 use crate::load::resolve_lexically;
@@ -25,7 +25,7 @@ const UNSUPPORTED_KEYS: [(&str, &str); 4] = [
 ];
 
 /// Reads the service `name` from its node. Warnings and errors are recorded in `reader`.
-pub(super) fn read(reader: &mut Reader<'_>, name: &str, node: &Node) -> ServiceSpec {
+pub(super) fn read(reader: &mut Reader<'_>, name: &ServiceName, node: &Node) -> ServiceSpec {
     let known: Vec<&str> =
         fields::SERVICE_KEYS.iter().copied().chain(engine_options::pass_through_keys()).collect();
     let mut spec = ServiceSpec::default();
@@ -157,7 +157,7 @@ fn warn_of_default_user(spec: &ServiceSpec, location: Location, diagnostics: &mu
 /// `image` or `build`.
 fn read_runtime(
     reader: &mut Reader<'_>,
-    name: &str,
+    name: &ServiceName,
     node: &Node,
     map: &Map,
     spec: &mut ServiceSpec,
@@ -457,7 +457,12 @@ fn unpublish_host_bound_ports(
     }
 }
 
-fn read_networks(reader: &mut Reader<'_>, service: &str, map: &Map, spec: &mut ServiceSpec) {
+fn read_networks(
+    reader: &mut Reader<'_>,
+    service: &ServiceName,
+    map: &Map,
+    spec: &mut ServiceSpec,
+) {
     let diagnostics = &mut reader.diagnostics;
     if let Some(node) = map.get("container_name") {
         spec.aliases.extend(diagnostics.parse_host_name(node));
@@ -585,12 +590,12 @@ fn read_dependencies(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec)
                     dependency.restart = flag("restart").unwrap_or(false);
                     dependency.required = flag("required").unwrap_or(true);
                 }
-                spec.depends_on.insert(name.clone(), dependency);
+                spec.depends_on.insert(name.as_str().into(), dependency);
             }
         }
         Some((_, node)) => {
             let names = diagnostics.parse_string_list(node).into_iter();
-            spec.depends_on.extend(names.map(|name| (name, Dependency::default())));
+            spec.depends_on.extend(names.map(|name| (name.into(), Dependency::default())));
         }
         None => {}
     }
@@ -598,7 +603,7 @@ fn read_dependencies(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec)
         let Some(link) = diagnostics.parse_text(item) else { continue };
         let (name, alias) = link.split_once(':').unwrap_or((&link, &link));
         let dependency = Dependency { restart: true, ..Dependency::default() };
-        spec.depends_on.entry(name.to_owned()).or_insert(dependency);
+        spec.depends_on.entry(name.into()).or_insert(dependency);
         if alias != name
             && let Some(alias) = diagnostics.check_host_name(item.location, alias)
         {

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 
 use raptor_gateway::client::{GatewayClient, GatewayClientError};
 use raptor_model::gateway::{Ownership, RoutingTablePart, VolumeOwner};
-use raptor_model::{AppRecord, ClusterId, NodeId, TaskId, Timestamp};
+use raptor_model::{AppName, AppRecord, ClusterId, NodeId, ServiceName, TaskId, Timestamp};
 use raptor_planner::services::desired::owning_service;
 use raptor_planner::services::gateway_ownership::volume_owners;
 use raptor_planner::services::replication::formerly_owned_volumes;
@@ -57,7 +57,12 @@ pub enum FenceError {
 impl FenceNotice {
     /// Creates the notice that volumes of `app` have moved away from `member`. `record` is the app
     /// after the recovery.
-    pub fn of_recovery(cluster: ClusterId, member: NodeId, app: &str, record: &AppRecord) -> Self {
+    pub fn of_recovery(
+        cluster: ClusterId,
+        member: NodeId,
+        app: &AppName,
+        record: &AppRecord,
+    ) -> Self {
         let lost = formerly_owned_volumes(app, record, member);
         let services = lost.iter().flat_map(|volume| &volume.services);
         Self {
@@ -155,7 +160,7 @@ impl FenceNotice {
     }
 }
 
-fn service_key(app: &str, service: &str) -> String {
+fn service_key(app: &AppName, service: &ServiceName) -> String {
     format!("{app}/{}", owning_service(service))
 }
 

@@ -10,6 +10,7 @@ use std::sync::{Arc, OnceLock};
 use derive_more::{Deref, Display};
 use serde::{Deserialize, Serialize};
 
+use crate::app_names::{AppName, ServiceName};
 use crate::data_key::DataKey;
 use crate::exposure::PortConsent;
 use crate::identity::NodeId;
@@ -45,10 +46,10 @@ pub struct AppRecord {
     /// The rollout attempts that no member has seen ready, each with the cause of its failure.
     pub failed: BTreeMap<Attempt, AttemptFailure>,
     /// The replica counts of `service scale` that apply now, by service name.
-    pub scale: BTreeMap<String, u32>,
+    pub scale: BTreeMap<ServiceName, u32>,
     /// The job run that counts among [`AppObservations::recorded_runs`], by service name and then
     /// by replica number (slot).
-    pub job_runs: BTreeMap<String, BTreeMap<String, JobRun>>,
+    pub job_runs: BTreeMap<ServiceName, BTreeMap<String, JobRun>>,
     /// The error, if this version of raptor cannot parse the record. Such a record has no
     /// revisions, so the app's tasks are left alone.
     pub unreadable: Option<String>,
@@ -77,23 +78,23 @@ pub struct AppIntent {
     /// The user and the time of each rollout attempt.
     pub deploys: BTreeMap<Attempt, DeployRecord>,
     /// The services that a user has stopped, by name. Only the value `true` counts.
-    pub stopped: BTreeMap<String, bool>,
+    pub stopped: BTreeMap<ServiceName, bool>,
     /// A restart token for each service name. Changing the token restarts the service's tasks.
-    pub restarts: BTreeMap<String, String>,
+    pub restarts: BTreeMap<ServiceName, String>,
     /// The destination member of each service that a user is currently moving.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub moves: BTreeMap<String, NodeId>,
+    pub moves: BTreeMap<ServiceName, NodeId>,
     /// The destinations of the services that a user has moved since the last deploy. Their replicas
     /// are not spread again.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub moved: BTreeMap<String, NodeId>,
+    pub moved: BTreeMap<ServiceName, NodeId>,
     /// The ports that a user has allowed to be open to the internet, by service name and then by
     /// member.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub public_ports: BTreeMap<String, BTreeMap<NodeId, PortConsent>>,
+    pub public_ports: BTreeMap<ServiceName, BTreeMap<NodeId, PortConsent>>,
     /// The latest request to run each job, by service name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub job_triggers: BTreeMap<String, JobTrigger>,
+    pub job_triggers: BTreeMap<ServiceName, JobTrigger>,
     /// The Docker Compose project that this app has taken over, if any.
     pub takeover: Option<Takeover>,
 }
@@ -113,31 +114,31 @@ pub struct AppObservations {
     /// The members on which each service has tasks. Requests for a service go there from all
     /// members.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub nodes: BTreeMap<String, BTreeSet<NodeId>>,
+    pub nodes: BTreeMap<ServiceName, BTreeSet<NodeId>>,
     /// The replica number (slot) and the member of each task, by service name. Only services with
     /// `balance: hash` are listed.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub slots: BTreeMap<String, BTreeSet<(u32, NodeId)>>,
+    pub slots: BTreeMap<ServiceName, BTreeSet<(u32, NodeId)>>,
     /// The replica numbers (slots) that the coordinator has assigned to each worker, by worker and
     /// then by service name. Tasks that a worker reports in other slots are ignored.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub worker_slots: BTreeMap<NodeId, BTreeMap<String, BTreeSet<u32>>>,
+    pub worker_slots: BTreeMap<NodeId, BTreeMap<ServiceName, BTreeSet<u32>>>,
     /// The names of the services that have running tasks but no ready task.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub unready: BTreeMap<String, bool>,
+    pub unready: BTreeMap<ServiceName, bool>,
     /// The services that were seen listening on a port that the Compose file does not declare, by
     /// name. The value is the hash of the command that the service ran. With that command, the
     /// service counts as a server and not as a job, however it exits.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub servers: BTreeMap<String, String>,
+    pub servers: BTreeMap<ServiceName, String>,
     /// The services that have exited with status 0. They count as jobs, although the Compose file
     /// does not say so.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub observed_jobs: BTreeMap<String, bool>,
+    pub observed_jobs: BTreeMap<ServiceName, bool>,
     /// The job runs that coordinators have recorded, by service name and then by replica number
     /// (slot).
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub recorded_runs: BTreeMap<String, BTreeMap<String, RecordedRuns>>,
+    pub recorded_runs: BTreeMap<ServiceName, BTreeMap<String, RecordedRuns>>,
 }
 
 /// The members that protect the data of an app, and the data that has no single owner.
@@ -172,13 +173,13 @@ pub struct DataOwnership {
 
 impl AppRecord {
     /// Returns whether a user has stopped `service` with `raptor service stop`.
-    pub fn is_stopped(&self, service: &str) -> bool {
+    pub fn is_stopped(&self, service: &ServiceName) -> bool {
         self.intent.stopped.get(service) == Some(&true)
     }
 
     /// Returns the numbers of replicas that `service scale` has set for the last good revision. A
     /// deploy discards them, but they apply again if it is rolled back.
-    pub fn scale_of_last_good(&self) -> BTreeMap<String, u32> {
+    pub fn scale_of_last_good(&self) -> BTreeMap<ServiceName, u32> {
         let is_update =
             self.last_good.as_ref().is_some_and(|good| good != self.intent.desired.revision());
         let mut scale = match self.intent.deploys.get(&self.intent.desired) {
@@ -304,7 +305,7 @@ pub struct DeployRecord {
     /// The entries of [`AppRecord::scale`] that the deploy has discarded. They apply again if it is
     /// rolled back.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub discarded_scale: BTreeMap<String, u32>,
+    pub discarded_scale: BTreeMap<ServiceName, u32>,
 }
 
 impl DeployRecord {
@@ -318,7 +319,7 @@ impl DeployRecord {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AttemptFailure {
     /// The name of the service that caused the failure.
-    pub service: String,
+    pub service: ServiceName,
     /// The cause, as a message for users.
     pub reason: String,
     /// Whether no member could run the service at all, so that no task of it has failed.
@@ -328,12 +329,12 @@ pub struct AttemptFailure {
 
 impl AttemptFailure {
     /// Creates the failure of a service that members could have run.
-    pub fn new(service: &str, reason: String) -> Self {
+    pub fn new(service: &ServiceName, reason: String) -> Self {
         Self { service: service.to_owned(), reason, has_no_member: false }
     }
 
     /// Creates the failure of a service that no member can run.
-    pub fn without_member(service: &str, reason: String) -> Self {
+    pub fn without_member(service: &ServiceName, reason: String) -> Self {
         Self { has_no_member: true, ..Self::new(service, reason) }
     }
 }
@@ -358,7 +359,7 @@ pub struct RevisionAcceptance {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnnamedVolume {
     /// The name of the service that mounts the volume.
-    pub service: String,
+    pub service: ServiceName,
     /// The number of the replica that uses the volume. It is 0 for a global service, which has one
     /// such volume on each member and no entry in [`AppRecord::owners`].
     pub slot: u32,
@@ -391,7 +392,7 @@ pub struct Takeover {
 }
 
 /// The apps by name. Successive states of the document share the records that have not changed.
-pub type AppRecords = BTreeMap<String, Arc<AppRecord>>;
+pub type AppRecords = BTreeMap<AppName, Arc<AppRecord>>;
 
 /// Implements the conversions from and to strings for a newtype around text.
 macro_rules! impl_string_conversions {

@@ -49,6 +49,7 @@ pub mod action;
 pub mod address_set;
 mod admission;
 pub mod app;
+mod app_names;
 pub mod certificate;
 pub mod cluster;
 mod data_key;
@@ -108,6 +109,7 @@ pub use app::{
     DeployRecord, Fingerprint, HostPathRecord, Revision, RevisionAcceptance, SchedulingStamp,
     StoredApp, StoredSpec, Takeover, UnnamedVolume,
 };
+pub use app_names::{AppName, ServiceName};
 pub use certificate::{CertificateRecord, CertificateRecords};
 pub use cluster::{ClusterId, Genesis};
 pub use data_key::DataKey;

@@ -1,6 +1,7 @@
 //! The limits on the number of replicas, which the Compose reader, the command line, the agent and
 //! the planner all enforce. `docs/reference/limits.md` lists them for users.
 
+use crate::app_names::ServiceName;
 use crate::service::{Replicas, ServiceSpec};
 
 /// The maximum number of replicas of one service.
@@ -16,7 +17,7 @@ pub enum ReplicaLimitError {
     #[error("{service} has {count} replicas, but a service can have at most {REPLICAS_MAX}")]
     Service {
         /// The name of the service.
-        service: String,
+        service: ServiceName,
         /// The number of replicas that it asks for.
         count: u32,
     },
@@ -24,13 +25,13 @@ pub enum ReplicaLimitError {
     #[error("with {service}, the app has more than {APP_REPLICAS_MAX} replicas in total")]
     App {
         /// The name of the service at which the sum passes the limit.
-        service: String,
+        service: ServiceName,
     },
 }
 
 impl ReplicaLimitError {
     /// Returns the name of the service that exceeds the limit.
-    pub fn service(&self) -> &str {
+    pub fn service(&self) -> &ServiceName {
         match self {
             Self::Service { service, .. } | Self::App { service } => service,
         }
@@ -42,7 +43,7 @@ impl ReplicaLimitError {
 /// # Errors
 ///
 /// Fails if `count` exceeds [`REPLICAS_MAX`].
-pub fn check_replica_count(service: &str, count: u32) -> Result<(), ReplicaLimitError> {
+pub fn check_replica_count(service: &ServiceName, count: u32) -> Result<(), ReplicaLimitError> {
     if count > REPLICAS_MAX {
         return Err(ReplicaLimitError::Service { service: service.to_owned(), count });
     }
@@ -55,7 +56,7 @@ pub fn check_replica_count(service: &str, count: u32) -> Result<(), ReplicaLimit
 ///
 /// Fails if one service, or all of them together, have too many replicas.
 pub fn check_replicas<'a>(
-    services: impl IntoIterator<Item = (&'a String, &'a ServiceSpec)>,
+    services: impl IntoIterator<Item = (&'a ServiceName, &'a ServiceSpec)>,
 ) -> Result<(), ReplicaLimitError> {
     let mut total = 0;
     for (name, service) in services {

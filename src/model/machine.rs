@@ -12,6 +12,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 use sha2::{Digest as _, Sha256};
 
+use crate::AppName;
 use crate::cluster::ClusterId;
 use crate::identity::NodeId;
 use crate::label::Labels;
@@ -324,7 +325,7 @@ pub struct Lifecycle {
     /// This includes data without a volume history: the absolute paths, external volumes and global
     /// volumes of removed apps.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub left_data: BTreeMap<String, String>,
+    pub left_data: BTreeMap<String, AppName>,
 }
 
 /// Deserialises a nested object, and returns `None` if the object is incomplete.

@@ -78,7 +78,7 @@ impl OldFormat {
 
     fn secret_owner(self, note: &str) -> SecretOwner {
         match (self, note.strip_prefix("of the app ")) {
-            (Self::First, Some(app)) => SecretOwner::App(app.to_owned()),
+            (Self::First, Some(app)) => SecretOwner::App(app.into()),
             (Self::First, None) if note.ends_with("; managed by the members") => {
                 SecretOwner::Members
             }

@@ -4,6 +4,7 @@
 //! link to any directory of the host, and Docker follows that link. The agent therefore protects
 //! such a mount against being redirected, which is called pinning it.
 
+use crate::app_names::ServiceName;
 use crate::service::{Mount, MountSource, Runtime, paths_overlap};
 use crate::{AppSpec, ServiceSpec};
 
@@ -24,7 +25,7 @@ pub fn is_system_directory(path: &str) -> bool {
 )]
 pub struct NestedVolume {
     /// The service that mounts the volume.
-    pub service: String,
+    pub service: ServiceName,
     /// The host path that the volume's `device` option names.
     pub inner: String,
     /// The path above `inner` that a service writes.

@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use crate::admission::MemberRecord;
 use crate::app::{AppRecord, AppRecords, StoredApp};
+use crate::app_names::AppName;
 use crate::identity::NodeId;
 use crate::machine::{MachineRecords, Tombstones};
 use crate::name::Name;
@@ -61,7 +62,7 @@ impl ClusterRecords {
         let objects_in = |section: &str| {
             let entries = self.0[section].as_object().into_iter().flatten();
             let objects = entries.filter(|(_, value)| value.is_object());
-            objects.map(|(name, value)| (name.clone(), value.to_string()))
+            objects.map(|(name, value)| (name.as_str().into(), value.to_string()))
         };
         AppRecord::read_all(objects_in(APPS_SECTION), objects_in(VOLUME_HISTORIES_SECTION))
     }
@@ -74,9 +75,9 @@ impl ClusterRecords {
     }
 
     /// Returns the record of `app`, even if the app was removed. No other app is parsed.
-    pub fn app(&self, app: &str) -> Option<Arc<AppRecord>> {
+    pub fn app(&self, app: &AppName) -> Option<Arc<AppRecord>> {
         let object_in = |section: &str| {
-            let value = self.0[section].get(app).filter(|value| value.is_object())?;
+            let value = self.0[section].get(app.as_str()).filter(|value| value.is_object())?;
             Some(value.to_string())
         };
         let stored = object_in(APPS_SECTION).map(|json| StoredApp::read(&json));
@@ -84,7 +85,7 @@ impl ClusterRecords {
     }
 
     /// Returns the record of `app`, unless the app was removed.
-    pub fn deployed_app(&self, app: &str) -> Option<Arc<AppRecord>> {
+    pub fn deployed_app(&self, app: &AppName) -> Option<Arc<AppRecord>> {
         self.app(app).filter(|record| !record.is_removed())
     }
 
@@ -137,8 +138,12 @@ mod tests {
             ["damaged", "removed", "shop"]
         );
         for name in ["shop", "damaged", "removed", "text", "unknown"] {
-            assert_eq!(records.app(name).as_ref(), all.get(name), "{name}");
-            assert_eq!(records.deployed_app(name), records.deployed_app(name), "{name}");
+            assert_eq!(records.app(&name.into()).as_ref(), all.get(name), "{name}");
+            assert_eq!(
+                records.deployed_app(&name.into()),
+                records.deployed_app(&name.into()),
+                "{name}"
+            );
         }
     }
 }

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::app_names::ServiceName;
 use crate::service::{
     AppSpec, HealthTest, Mount, MountSource, PORT_VARIABLE, Runtime, SECRET_REFERENCE, ServiceSpec,
 };
@@ -29,9 +30,9 @@ impl AppSpec {
     /// compute without a key.
     pub fn seal(
         &mut self,
-        is_selected: impl Fn(&String) -> bool,
+        is_selected: impl Fn(&ServiceName) -> bool,
         id_of: impl Fn(&str, &str) -> String,
-    ) -> BTreeMap<String, SealedValues> {
+    ) -> BTreeMap<ServiceName, SealedValues> {
         let seal = |place: String, text: &mut String, values: &mut SealedValues| {
             let id = id_of(&place, text);
             let reference = format!("{SEALED_REFERENCE}{id}");
@@ -71,7 +72,7 @@ impl AppSpec {
     /// members receive.
     ///
     /// Single words are kept, because an error such as "pyhton: not found" must name the command.
-    pub fn redact(&self, service: &str, mut error: String) -> String {
+    pub fn redact(&self, service: &ServiceName, mut error: String) -> String {
         if error.is_empty() {
             return error;
         }
@@ -98,7 +99,7 @@ impl AppSpec {
     ///
     /// `secret` is the decrypted value of the secret that [`ServiceSpec::sealed`] names. If it is
     /// malformed or lacks a value, the service stays marked as sealed.
-    pub fn unseal(&mut self, service: &str, secret: &str) {
+    pub fn unseal(&mut self, service: &ServiceName, secret: &str) {
         let Ok(values) = serde_json::from_str::<SealedValues>(secret) else { return };
         let Some(service) = self.services.get_mut(service) else { return };
 
@@ -229,12 +230,12 @@ mod tests {
         app
     }
 
-    fn sealed() -> (AppSpec, BTreeMap<String, SealedValues>) {
+    fn sealed() -> (AppSpec, BTreeMap<ServiceName, SealedValues>) {
         let mut app = app();
         let count = Cell::new(0);
         let values = app.seal(|_| true, |_, _| count.replace(count.get() + 1).to_string());
         for name in values.keys() {
-            app.services.get_mut(name).unwrap().sealed = Some(name.clone());
+            app.services.get_mut(name).unwrap().sealed = Some(name.to_string());
         }
         (app, values)
     }
@@ -247,7 +248,7 @@ mod tests {
         assert_eq!(spec.secrets(), ["db", "token", "web"].into());
         assert!(!json!(values["web"]).to_string().contains("of db"));
         for (name, values) in &values {
-            spec.unseal(name, &json!(values).to_string());
+            spec.unseal(&name.as_str().into(), &json!(values).to_string());
         }
         assert_eq!(spec, app());
     }
@@ -258,7 +259,7 @@ mod tests {
         let words = ["PGPASSWORD=hidden", "redis --requirepass hidden", "pyhton"];
         app.services.get_mut("web").unwrap().command = Some(words.map(str::to_owned).into());
         assert_eq!(
-            app.redact("web", format!("{words:?}, data: addr=a,password=hidden")),
+            app.redact(&"web".into(), format!("{words:?}, data: addr=a,password=hidden")),
             r#"["PGPASSWORD=***", "redis ***", "pyhton"], data: addr=a,password=***"#
         );
     }
@@ -267,7 +268,7 @@ mod tests {
     fn service_stays_sealed_if_a_value_is_missing() {
         let (mut spec, values) = sealed();
         for secret in ["nonsense".to_owned(), json!(values["db"]).to_string()] {
-            spec.unseal("web", &secret);
+            spec.unseal(&"web".into(), &secret);
             assert!(spec.services["web"].sealed.is_some());
         }
     }

@@ -7,6 +7,7 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
+use crate::app_names::AppName;
 use crate::identity::NodeId;
 use crate::label::Selector;
 use crate::name::Name;
@@ -70,7 +71,7 @@ pub enum SecretOwner {
     #[default]
     User,
     /// A deploy of this app has stored the secret. No other app may use the secret.
-    App(String),
+    App(AppName),
     /// The members create and replace the secret themselves.
     Members,
     /// The record has no `owner`, for example because an incompatible build wrote it. The value
@@ -214,7 +215,7 @@ pub fn is_unmanaged_value(secrets: &SecretRecords, name: &str) -> bool {
 pub fn access_denial_reason(
     secrets: &SecretRecords,
     name: &str,
-    app: &str,
+    app: &AppName,
 ) -> Option<SecretAccessError> {
     let record = secrets.get(name);
     if INTERNAL_SECRETS.contains(&name) || record.is_some_and(|record| record.is_managed(name)) {
@@ -245,7 +246,7 @@ pub enum SecretAccessError {
         /// The name of the secret.
         name: String,
         /// The app that owns the secret.
-        owner: String,
+        owner: AppName,
     },
     /// The secret has no recorded owner, so it might belong to raptor or to any app.
     #[error(
@@ -260,7 +261,7 @@ pub enum SecretAccessError {
 
 impl SecretRecord {
     /// Returns the app that owns the secret, or `None` if no app does.
-    pub fn app(&self) -> Option<&str> {
+    pub fn app(&self) -> Option<&AppName> {
         match &self.owner {
             SecretOwner::App(app) => Some(app),
             SecretOwner::User | SecretOwner::Members | SecretOwner::Unknown => None,
@@ -323,7 +324,7 @@ mod tests {
     #[test]
     fn note_does_not_decide_the_owner() {
         let record = |json| from_value::<SecretRecord>(json).unwrap();
-        assert_eq!(record(json!({"owner": {"app": "shop"}})).app(), Some("shop"));
+        assert_eq!(record(json!({"owner": {"app": "shop"}})).app(), Some(&"shop".into()));
         assert_eq!(record(json!({"note": "of the app shop"})).app(), None);
         assert!(!record(json!({"note": "a key; managed by the members"})).is_managed("tls-key"));
     }
@@ -335,7 +336,7 @@ mod tests {
             access_denial_reason(
                 &[("token".parse().unwrap(), Arc::new(record))].into(),
                 "token",
-                "blog",
+                &"blog".into(),
             )
         };
         let unknown = Some(SecretAccessError::UnknownOwner { name: "token".to_owned() });

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
+use crate::app_names::{AppName, ServiceName};
 use crate::hash_key::HashKey;
 use crate::image::BuildRecord;
 use crate::member::MemberAttributes;
@@ -110,7 +111,7 @@ pub struct ServiceSpec {
     pub network_mode: NetworkMode,
     /// The service whose network namespace the tasks share. Both services must run on the same
     /// member.
-    pub network_of: Option<String>,
+    pub network_of: Option<ServiceName>,
     /// The keys of the app's networks that the service joins. Services with a common network can
     /// reach each other.
     pub networks: BTreeSet<String>,
@@ -125,7 +126,7 @@ pub struct ServiceSpec {
     /// The volumes, host paths, project files and other mounts of each task.
     pub mounts: Vec<Mount>,
     /// The services whose mounts [`Self::mounts`] includes, because `volumes_from` names them.
-    pub volumes_from: BTreeSet<String>,
+    pub volumes_from: BTreeSet<ServiceName>,
     /// The mounts whose source a task of the app could replace with a symbolic link. The key is the
     /// mount's target, and the value is the outermost writable path above its source.
     ///
@@ -139,7 +140,7 @@ pub struct ServiceSpec {
     pub sealed: Option<String>,
 
     /// The services that must start before this service, by name.
-    pub depends_on: BTreeMap<String, Dependency>,
+    pub depends_on: BTreeMap<ServiceName, Dependency>,
     /// The commands that must succeed before the first task of a revision starts. One member runs
     /// them once.
     pub pre_start: Vec<LifecycleCommand>,
@@ -541,10 +542,10 @@ pub struct AppSpec {
     /// The app's name. Services, volumes and networks of other apps may have the same names as its
     /// own.
     #[serde_with(skip_apply)]
-    pub name: String,
+    pub name: AppName,
     /// The app's services, by name.
     #[serde_with(skip_apply)]
-    pub services: BTreeMap<String, ServiceSpec>,
+    pub services: BTreeMap<ServiceName, ServiceSpec>,
     /// The app's volumes, by the key with which mounts refer to them.
     pub volumes: BTreeMap<String, VolumeSpec>,
     /// The snapshot settings, by the key of a volume. The empty key holds the defaults, which also

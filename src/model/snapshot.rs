@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::app_names::AppName;
 use crate::data_key::DataKey;
 use crate::display::{format_bytes, printable_prefix};
 use crate::identity::NodeId;
@@ -125,7 +126,7 @@ impl SnapshotPolicy {
 #[serde(try_from = "String", into = "String")]
 pub struct RepositoryId {
     /// The name of the app.
-    pub app: String,
+    pub app: AppName,
     /// The member that owns the volumes and takes the snapshots.
     pub owner: NodeId,
 }
@@ -145,12 +146,12 @@ impl FromStr for RepositoryId {
         let (app, owner) = text.split_once('.').ok_or(INVALID)?;
         // The id becomes the name of a directory, so the app's name must be as safe as in a task's
         // id.
-        if TaskId::new(app, "a", 1, 1).is_err() {
+        if TaskId::new(&app.into(), &"a".into(), 1, 1).is_err() {
             return Err(INVALID);
         }
 
         let owner = owner.parse().map_err(|_| INVALID)?;
-        Ok(Self { app: app.to_owned(), owner })
+        Ok(Self { app: app.into(), owner })
     }
 }
 
@@ -322,9 +323,9 @@ pub struct MemberReplicationReport {
     /// Whether the member's disk has too little free space for more snapshots.
     pub is_short_of_room: bool,
     /// The replication state of the volumes that the member owns, by app.
-    pub owned: BTreeMap<String, OwnerReplicationReport>,
+    pub owned: BTreeMap<AppName, OwnerReplicationReport>,
     /// The state of the member's lease for each app with automatic failover, by app.
-    pub leases: BTreeMap<String, LeaseReport>,
+    pub leases: BTreeMap<AppName, LeaseReport>,
     /// Why a failover does not happen, by app and owner. Only the two members that grant the
     /// owner's lease report this.
     pub failover_errors: BTreeMap<RepositoryId, String>,

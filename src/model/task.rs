@@ -9,6 +9,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::app::{Fingerprint, Revision, UnnamedVolume};
+use crate::app_names::{AppName, ServiceName};
 use crate::cluster::ClusterId;
 use crate::service::{NetworkSpec, ServiceSpec, VolumeSpec};
 use crate::time::Timestamp;
@@ -22,8 +23,8 @@ const NAME_LENGTH_MAX: usize = 100;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct TaskId {
-    app: String,
-    service: String,
+    app: AppName,
+    service: ServiceName,
     slot: u32,
     serial: u64,
 }
@@ -42,7 +43,12 @@ impl TaskId {
     /// # Errors
     ///
     /// Fails if the name of the app or the service is empty, too long, or not safe as a file name.
-    pub fn new(app: &str, service: &str, slot: u32, serial: u64) -> Result<Self, TaskIdError> {
+    pub fn new(
+        app: &AppName,
+        service: &ServiceName,
+        slot: u32,
+        serial: u64,
+    ) -> Result<Self, TaskIdError> {
         let is_name = |name: &str, extra: &[u8]| {
             (1..=NAME_LENGTH_MAX).contains(&name.len())
                 && name.as_bytes()[0].is_ascii_alphanumeric()
@@ -57,12 +63,12 @@ impl TaskId {
     }
 
     /// Returns the name of the task's app.
-    pub fn app(&self) -> &str {
+    pub fn app(&self) -> &AppName {
         &self.app
     }
 
     /// Returns the name of the task's service.
-    pub fn service(&self) -> &str {
+    pub fn service(&self) -> &ServiceName {
         &self.service
     }
 
@@ -108,7 +114,7 @@ fn parse_task_id(text: &str) -> Option<TaskId> {
     // The name of a service may contain dots, so the numbers are split off from the right.
     let (rest, serial) = rest.rsplit_once('.')?;
     let (service, slot) = rest.rsplit_once('.')?;
-    TaskId::new(app, service, slot.parse().ok()?, serial.parse().ok()?).ok()
+    TaskId::new(&app.into(), &service.into(), slot.parse().ok()?, serial.parse().ok()?).ok()
 }
 
 impl TryFrom<String> for TaskId {
@@ -316,7 +322,10 @@ mod tests {
             assert_eq!(id.to_string(), text);
         }
         let id: TaskId = "my_shop.api.v2.3.40".parse().unwrap();
-        assert_eq!((id.app(), id.service(), id.slot(), id.serial()), ("my_shop", "api.v2", 3, 40));
+        assert_eq!(
+            (id.app().as_str(), id.service().as_str(), id.slot(), id.serial()),
+            ("my_shop", "api.v2", 3, 40)
+        );
     }
 
     #[test]

@@ -9,9 +9,10 @@ use raptor_model::exposure::PortConsent;
 use raptor_model::lease::Grantors;
 use raptor_model::sections::APPS_SECTION;
 use raptor_model::{
-    AppIntent, AppObservations, AppRecords, Attempt, AttemptFailure, DataKey, DataOwnership,
-    DeployRecord, FieldChange, HostPathRecord, JobTrigger, NodeId, RecordedRun, RecordedRuns,
-    Revision, RevisionAcceptance, StoredApp, StoredSpec, Takeover, Timestamp, UnnamedVolume,
+    AppIntent, AppName, AppObservations, AppRecords, Attempt, AttemptFailure, DataKey,
+    DataOwnership, DeployRecord, FieldChange, HostPathRecord, JobTrigger, NodeId, RecordedRun,
+    RecordedRuns, Revision, RevisionAcceptance, ServiceName, StoredApp, StoredSpec, Takeover,
+    Timestamp, UnnamedVolume,
 };
 use serde_json::json;
 
@@ -35,7 +36,7 @@ impl Field<HostPathRecord> {
 }
 
 /// Returns the field that contains the whole record of `app`.
-pub(crate) fn app_record(app: &str) -> Field<StoredApp> {
+pub(crate) fn app_record(app: &AppName) -> Field<StoredApp> {
     section::<AppRecords>(APPS_SECTION).child(app)
 }
 
@@ -54,29 +55,29 @@ macro_rules! fields {
 /// The document fields that record what users want of the named app, such as its revision and
 /// number of replicas.
 #[derive(Debug, Clone, Copy)]
-pub struct IntentFields<'a>(pub &'a str);
+pub struct IntentFields<'a>(pub &'a AppName);
 
 impl IntentFields<'_> {
-    fields!(StoredApp { scale: BTreeMap<String, u32>, });
+    fields!(StoredApp { scale: BTreeMap<ServiceName, u32>, });
     fields!(AppIntent {
         desired: Attempt,
         node: NodeId,
         created_at: Timestamp,
         revisions: BTreeMap<Revision, StoredSpec>,
         deploys: BTreeMap<Attempt, DeployRecord>,
-        stopped: BTreeMap<String, bool>,
-        restarts: BTreeMap<String, String>,
-        moves: BTreeMap<String, NodeId>,
-        moved: BTreeMap<String, NodeId>,
-        public_ports: BTreeMap<String, BTreeMap<NodeId, PortConsent>>,
-        job_triggers: BTreeMap<String, JobTrigger>,
+        stopped: BTreeMap<ServiceName, bool>,
+        restarts: BTreeMap<ServiceName, String>,
+        moves: BTreeMap<ServiceName, NodeId>,
+        moved: BTreeMap<ServiceName, NodeId>,
+        public_ports: BTreeMap<ServiceName, BTreeMap<NodeId, PortConsent>>,
+        job_triggers: BTreeMap<ServiceName, JobTrigger>,
         takeover: Takeover,
     });
 }
 
 /// The document fields that record what has happened to the deploys and tasks of the named app.
 #[derive(Debug, Clone, Copy)]
-pub struct ObservedFields<'a>(pub &'a str);
+pub struct ObservedFields<'a>(pub &'a AppName);
 
 impl ObservedFields<'_> {
     fields!(StoredApp {
@@ -85,13 +86,13 @@ impl ObservedFields<'_> {
         failed: BTreeMap<Attempt, AttemptFailure>,
     });
     fields!(AppObservations {
-        nodes: BTreeMap<String, BTreeSet<NodeId>>,
-        slots: BTreeMap<String, BTreeSet<(u32, NodeId)>>,
-        worker_slots: BTreeMap<NodeId, BTreeMap<String, BTreeSet<u32>>>,
-        unready: BTreeMap<String, bool>,
-        servers: BTreeMap<String, String>,
-        observed_jobs: BTreeMap<String, bool>,
-        recorded_runs: BTreeMap<String, BTreeMap<String, RecordedRuns>>,
+        nodes: BTreeMap<ServiceName, BTreeSet<NodeId>>,
+        slots: BTreeMap<ServiceName, BTreeSet<(u32, NodeId)>>,
+        worker_slots: BTreeMap<NodeId, BTreeMap<ServiceName, BTreeSet<u32>>>,
+        unready: BTreeMap<ServiceName, bool>,
+        servers: BTreeMap<ServiceName, String>,
+        observed_jobs: BTreeMap<ServiceName, bool>,
+        recorded_runs: BTreeMap<ServiceName, BTreeMap<String, RecordedRuns>>,
     });
 }
 
@@ -99,7 +100,7 @@ impl ObservedFields<'_> {
 ///
 /// To change the owner of a volume, use [`crate::services::history_changes`].
 #[derive(Debug, Clone, Copy)]
-pub struct OwnershipFields<'a>(pub &'a str);
+pub struct OwnershipFields<'a>(pub &'a AppName);
 
 impl OwnershipFields<'_> {
     fields!(DataOwnership {
@@ -120,14 +121,13 @@ mod tests {
 
     #[test]
     fn update_writes_only_the_entries_that_differ() {
-        let old =
-            BTreeMap::from([("db".to_owned(), 1), ("gone".to_owned(), 1), ("web".to_owned(), 1)]);
-        let new = BTreeMap::from([("db".to_owned(), 1), ("web".to_owned(), 3)]);
+        let old = BTreeMap::from([("db".into(), 1), ("gone".into(), 1), ("web".into(), 1)]);
+        let new = BTreeMap::from([("db".into(), 1), ("web".into(), 3)]);
 
         let expected = [
             FieldChange::Unset { path: "apps.shop.scale.gone".parse().unwrap() },
             FieldChange::Set { path: "apps.shop.scale.web".parse().unwrap(), value: json!(3) },
         ];
-        assert_eq!(IntentFields("shop").scale().diff_changes(&old, &new), expected);
+        assert_eq!(IntentFields(&"shop".into()).scale().diff_changes(&old, &new), expected);
     }
 }

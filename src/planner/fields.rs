@@ -19,8 +19,8 @@ use raptor_model::sections::{
     UPGRADES_SECTION,
 };
 use raptor_model::{
-    CertificateRecord, ClusterId, ClusterRecords, EncryptedValue, FieldChange, FieldPath, Labels,
-    MachineAccess, MachineRecord, MachineRecords, MemberRecord, Name, NodeId, RemovalMark,
+    AppName, CertificateRecord, ClusterId, ClusterRecords, EncryptedValue, FieldChange, FieldPath,
+    Labels, MachineAccess, MachineRecord, MachineRecords, MemberRecord, Name, NodeId, RemovalMark,
     RequestId, Role, SecretExposure, SecretOwner, SecretRecord, Selector, TicketRecord, Timestamp,
     Tombstones,
 };
@@ -277,7 +277,7 @@ impl Field<MachineRecord> {
         role: Role,
         renewed_at: Timestamp,
         removal: RemovalMark,
-        left_data: BTreeMap<String, String>,
+        left_data: BTreeMap<String, AppName>,
         may_have_unknown_data: bool,
     }
 

@@ -12,8 +12,8 @@ use raptor_model::gateway::{Protocol, WorkerAccess, service_port_name};
 use raptor_model::secret::{access_denial_reason, is_unmanaged_value};
 use raptor_model::service::{Mount, PortProtocol, PublishedPort};
 use raptor_model::{
-    AppRecords, AppSpec, ImageReference, MemberAttributes, NodeId, Remedy, SecretRecords,
-    ServiceSpec,
+    AppName, AppRecords, AppSpec, ImageReference, MemberAttributes, NodeId, Remedy, SecretRecords,
+    ServiceName, ServiceSpec,
 };
 
 use crate::services::desired::owning_service;
@@ -69,11 +69,11 @@ pub struct Grant {
     /// The services that the worker may run, as `APP/SERVICE`.
     pub services: BTreeSet<String>,
     /// The names of the apps for which the worker runs a service or publishes a port.
-    pub apps: BTreeSet<String>,
+    pub apps: BTreeSet<AppName>,
     /// The hostnames of the HTTP routes that the worker publishes.
     pub hosts: BTreeSet<String>,
     /// The secrets that each app asks for. [`Self::secrets`] decides which of them the worker gets.
-    pub requested_secrets: BTreeMap<String, BTreeSet<String>>,
+    pub requested_secrets: BTreeMap<AppName, BTreeSet<String>>,
     /// The names of the secrets that hold the private keys of the worker's HTTPS hostnames.
     pub certificate_keys: BTreeSet<String>,
     /// The references of the images that the worker's services use.
@@ -146,11 +146,11 @@ impl Grant {
 
     /// Returns whether the worker may run the tasks of `service`, which may also name one of a
     /// service's hooks.
-    pub fn runs(&self, app: &str, service: &str) -> bool {
+    pub fn runs(&self, app: &AppName, service: &ServiceName) -> bool {
         self.services.contains(&format!("{app}/{}", owning_service(service)))
     }
 
-    fn add_tasks(&mut self, app: &AppSpec, name: &str, service: &ServiceSpec) {
+    fn add_tasks(&mut self, app: &AppSpec, name: &ServiceName, service: &ServiceSpec) {
         self.apps.insert(app.name.clone());
         self.services.insert(format!("{}/{name}", app.name));
 
@@ -166,7 +166,7 @@ impl Grant {
         }
     }
 
-    fn add_port(&mut self, app: &str, service: &str, port: &PublishedPort) {
+    fn add_port(&mut self, app: &AppName, service: &ServiceName, port: &PublishedPort) {
         self.apps.insert(app.to_owned());
         self.access.ports.insert(service_port_name(app, service, port.target, task_protocol(port)));
         let Some(route) = &port.http else { return };
@@ -249,7 +249,7 @@ mod tests {
             (json!({"constraints": [{"subject": "name", "negated": true, "value": "nas"}]}), false),
         ] {
             let grant = grant(&json!({"web": {"placement": placement}}));
-            assert_eq!(grant.runs("shop", "web.pre-start-1"), runs, "{placement}");
+            assert_eq!(grant.runs(&"shop".into(), &"web.pre-start-1".into()), runs, "{placement}");
             assert_eq!(grant == Grant::default(), !runs, "{placement}");
         }
     }

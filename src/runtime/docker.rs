@@ -29,8 +29,8 @@ use hyper::{Method, StatusCode};
 use raptor_model::gateway::ContainerNetwork;
 use raptor_model::service::{LifecycleCommand, Runtime};
 use raptor_model::{
-    AppSpec, ClusterId, Labels, LogLine, LogQuery, NodeId, TaskExit, TaskId, TaskPhase, TaskSpec,
-    TaskStatus,
+    AppName, AppSpec, ClusterId, Labels, LogLine, LogQuery, NodeId, ServiceName, TaskExit, TaskId,
+    TaskPhase, TaskSpec, TaskStatus,
 };
 use raptor_sys::docker::{
     DockerClient, DockerCommand, DockerError, Engine, HOME_LABEL, percent_encode,
@@ -150,7 +150,11 @@ impl DockerRuntime {
         Self { shared: Arc::new(shared) }
     }
 
-    async fn remove_app_networks(&self, cluster: ClusterId, app: &str) -> Result<(), DockerError> {
+    async fn remove_app_networks(
+        &self,
+        cluster: ClusterId,
+        app: &AppName,
+    ) -> Result<(), DockerError> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct Network {
@@ -266,7 +270,11 @@ impl DockerRuntime {
 
     /// Returns the name of the newest running container of `service`, so that another container can
     /// join its network.
-    async fn container_of(&self, app: &str, service: &str) -> Result<String, TaskErrorCause> {
+    async fn container_of(
+        &self,
+        app: &AppName,
+        service: &ServiceName,
+    ) -> Result<String, TaskErrorCause> {
         let tasks = self.list_tasks().await?;
         let is_candidate = |task: &&TaskStatus| {
             let is_running = task.phase == TaskPhase::Running;
@@ -528,7 +536,7 @@ impl TaskRuntime for DockerRuntime {
         found.map_err(TaskError::new(None, "find a container's /etc/hosts"))
     }
 
-    async fn remove_networks(&self, cluster: ClusterId, app: &str) -> Result<(), TaskError> {
+    async fn remove_networks(&self, cluster: ClusterId, app: &AppName) -> Result<(), TaskError> {
         let removed = self.remove_app_networks(cluster, app).await;
         removed.map_err(TaskError::new(None, "remove the app's networks"))
     }

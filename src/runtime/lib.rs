@@ -29,8 +29,8 @@ use async_trait::async_trait;
 use raptor_model::gateway::ContainerNetwork;
 use raptor_model::service::{LifecycleCommand, NetworkSpec, Runtime};
 use raptor_model::{
-    AppSpec, ClusterId, Labels, LogLine, LogQuery, ServiceSpec, TaskExit, TaskId, TaskSpec,
-    TaskStatus,
+    AppName, AppSpec, ClusterId, Labels, LogLine, LogQuery, ServiceSpec, TaskExit, TaskId,
+    TaskSpec, TaskStatus,
 };
 use tokio::sync::{mpsc, watch};
 
@@ -215,7 +215,7 @@ pub trait TaskRuntime: Send + Sync {
 
     /// Removes the networks of an app that has no tasks left on this member, except those that
     /// other members on the same host still use.
-    async fn remove_networks(&self, _cluster: ClusterId, _app: &str) -> Result<(), TaskError> {
+    async fn remove_networks(&self, _cluster: ClusterId, _app: &AppName) -> Result<(), TaskError> {
         Ok(())
     }
 }
@@ -291,7 +291,7 @@ fn volume_name(spec: &TaskSpec, key: &str) -> String {
 /// because two clusters on one host may have apps of the same name, which must stay isolated.
 fn network_name(
     cluster: ClusterId,
-    app: &str,
+    app: &AppName,
     networks: &BTreeMap<String, NetworkSpec>,
     key: &str,
 ) -> String {

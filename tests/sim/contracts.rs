@@ -69,7 +69,7 @@ fn on_fake_machine(check: impl AsyncFnOnce(Arc<Machine>) + 'static) {
 }
 
 fn task(service: &str, command: &[&str]) -> TaskSpec {
-    let id = TaskId::new("app", service, 1, 1).unwrap();
+    let id = TaskId::new(&"app".into(), &service.into(), 1, 1).unwrap();
     let spec = json!({"id": id, "cluster": "a".repeat(26), "revision": "1", "service": ServiceSpec::default()});
     let mut spec: TaskSpec = serde_json::from_value(spec).unwrap();
     spec.service.runtime = Runtime::Process;

@@ -38,8 +38,8 @@ use raptor_model::display::format_bytes;
 use raptor_model::image::ImageBlob;
 use raptor_model::service::PullPolicy;
 use raptor_model::{
-    AppRecord, AppRecords, AppSpec, ImageReference, Member, Name, NodeId, Purpose, ServiceSpec,
-    Status, Timestamp,
+    AppName, AppRecord, AppRecords, AppSpec, ImageReference, Member, Name, NodeId, Purpose,
+    ServiceSpec, Status, Timestamp,
 };
 use raptor_planner::machines::ADOPTED_COMPUTE_TYPE;
 use raptor_planner::services::app_files::never_pulled_images;
@@ -699,8 +699,8 @@ fn specs(record: &AppRecord, with_old: bool) -> Vec<&AppSpec> {
 
 /// Returns the names of the apps that use each image, keyed by image reference. `with_old` includes
 /// the revisions that are kept for a rollback.
-fn app_images(apps: &AppRecords, with_old: bool) -> BTreeMap<String, Vec<String>> {
-    let mut images: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+fn app_images(apps: &AppRecords, with_old: bool) -> BTreeMap<String, Vec<AppName>> {
+    let mut images: BTreeMap<String, BTreeSet<AppName>> = BTreeMap::new();
     for (app, record) in apps {
         for spec in specs(record, with_old) {
             for image in spec.services.values().flat_map(ServiceSpec::images) {
@@ -891,7 +891,7 @@ mod tests {
         let revision = |image: &str, pull| {
             let runtime = Runtime::Docker { image: image.to_owned(), pull };
             let service = ServiceSpec { runtime, ..ServiceSpec::default() };
-            let services = [("web".to_owned(), service)].into();
+            let services = [("web".into(), service)].into();
             AppSpec { services, ..AppSpec::default() }.to_canonical_json()
         };
         let revisions = [("old", PullPolicy::Never), ("new", PullPolicy::Missing)];
@@ -904,7 +904,7 @@ mod tests {
             },
             ..AppRecord::default()
         };
-        let apps = AppRecords::from([("shop".to_owned(), record.into())]);
+        let apps = AppRecords::from([("shop".into(), record.into())]);
         let names = |with_old| app_images(&apps, with_old).into_keys().collect::<Vec<_>>();
         assert_eq!(
             (names(false), names(true)),
@@ -918,7 +918,7 @@ mod tests {
         record.intent.desired = "old".into();
         record.last_good = Some("new".into());
         record.failed.entry("old".into()).or_default();
-        for apps in [apps.clone(), AppRecords::from([("shop".to_owned(), record.into())])] {
+        for apps in [apps.clone(), AppRecords::from([("shop".into(), record.into())])] {
             assert_eq!(never_pulled_images(&apps), BTreeSet::new());
             assert_eq!(rollback_images(&apps), ["old".to_owned()].into());
         }
@@ -929,7 +929,7 @@ mod tests {
         let intent =
             AppIntent { desired: "b".into(), revisions: revisions.into(), ..AppIntent::default() };
         let record = AppRecord { intent, ..AppRecord::default() };
-        let apps = AppRecords::from([("shop".to_owned(), record.into())]);
+        let apps = AppRecords::from([("shop".into(), record.into())]);
         assert_eq!(never_pulled_images(&apps), ["own".to_owned()].into());
         assert_eq!(pull_policy_of(&apps, "own"), PullPolicy::Never);
     }
@@ -937,7 +937,7 @@ mod tests {
     #[test]
     fn unreadable_app_may_need_any_image() {
         for json in [r#"{"desired": 1}"#, r#"{"desired": "a", "revisions": {"a": "?"}}"#] {
-            let apps = AppRecords::from([("shop".to_owned(), AppRecord::read(json).into())]);
+            let apps = AppRecords::from([("shop".into(), AppRecord::read(json).into())]);
             assert_eq!(needed_images(&apps), None, "{json}");
         }
     }

@@ -455,7 +455,7 @@ async fn watch_waits_for_a_change_of_the_apps_on_the_coordinator_and_on_other_me
         assert_eq!(client.call(&request).await.unwrap().apps.len(), 1);
 
         for (app, count) in [("shop", 1), ("blog", 0)] {
-            let request = WatchApps { app: Some(app.to_owned()), after: None };
+            let request = WatchApps { app: Some(app.into()), after: None };
             assert_eq!(client.call(&request).await.unwrap().apps.len(), count);
         }
     }

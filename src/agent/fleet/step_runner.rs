@@ -222,7 +222,10 @@ impl StepRunner {
             if loss.member == member.name && loss.reason == LossReason::Unused && loss.app.is_none()
             {
                 changes.extend(change_to_record_leftover_data(
-                    &records, member.id, &loss.data, NO_APP,
+                    &records,
+                    member.id,
+                    &loss.data,
+                    &NO_APP.into(),
                 ));
             }
         }

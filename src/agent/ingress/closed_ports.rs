@@ -11,7 +11,7 @@ use std::sync::Arc;
 use raptor_model::address_set::AddressSet;
 use raptor_model::exposure::Scope;
 use raptor_model::gateway::Listener;
-use raptor_model::{AppRecord, AppSpec, NodeId};
+use raptor_model::{AppRecord, AppSpec, NodeId, ServiceName};
 use raptor_planner::docker_user::{PortRules, is_meant_for_all_members};
 use raptor_planner::nearby_workers::NearbyWorkers;
 use raptor_planner::port_rules::{FormerRules, RecordedRules};
@@ -102,7 +102,7 @@ impl ClosedPorts {
         &self,
         full_name: &str,
         record: &AppRecord,
-        service: &str,
+        service: &ServiceName,
     ) -> Vec<&PortRules> {
         let hosts = record.observed.nodes.get(service);
         let mut inherited = Vec::new();

@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use raptor_model::AppSpec;
 use raptor_model::gateway::ProtectedPath;
 use raptor_model::service::{HttpRoute, PortProtocol, PublishedPort};
+use raptor_model::{AppSpec, ServiceName};
 
 /// A restricted route, reduced to what it protects.
 struct Protection<'a> {
@@ -21,13 +21,13 @@ struct Protection<'a> {
 
 /// The protected paths of one app, by service name.
 #[derive(Default)]
-pub(crate) struct ProtectedPaths<'a>(BTreeMap<&'a str, Vec<Protection<'a>>>);
+pub(crate) struct ProtectedPaths<'a>(BTreeMap<&'a ServiceName, Vec<Protection<'a>>>);
 
 impl<'a> ProtectedPaths<'a> {
     /// Collects the restricted routes of the revisions that have tasks, newest first. During a
     /// rolling update, the routes of either revision lead to the tasks of both.
     pub(crate) fn of(revisions: impl IntoIterator<Item = &'a AppSpec>) -> Self {
-        let mut by_service: BTreeMap<&str, Vec<Protection<'_>>> = BTreeMap::new();
+        let mut by_service: BTreeMap<&ServiceName, Vec<Protection<'_>>> = BTreeMap::new();
         for (name, service) in revisions.into_iter().flat_map(|spec| &spec.services) {
             let known = by_service.entry(name).or_default();
             let mut found: Vec<_> = service.ports.iter().filter_map(protection_of).collect();
@@ -46,7 +46,7 @@ impl<'a> ProtectedPaths<'a> {
     /// The Compose file can make two exceptions. A route may publish a path below a protected path,
     /// such as `/admin/hooks` below `/admin`. A route may also have its own restrictions for
     /// exactly the protected path, such as a password for visitors from outside an allowlist.
-    pub(crate) fn behind(&self, service: &str, port: &PublishedPort) -> Vec<ProtectedPath> {
+    pub(crate) fn behind(&self, service: &ServiceName, port: &PublishedPort) -> Vec<ProtectedPath> {
         if port.protocol != PortProtocol::Tcp {
             return Vec::new();
         }
@@ -99,7 +99,7 @@ mod tests {
 
     fn app(port: PublishedPort) -> AppSpec {
         let service = ServiceSpec { ports: vec![port], ..ServiceSpec::default() };
-        AppSpec { services: [("web".to_owned(), service)].into(), ..AppSpec::default() }
+        AppSpec { services: [("web".into(), service)].into(), ..AppSpec::default() }
     }
 
     #[test]
@@ -130,9 +130,9 @@ mod tests {
             (&admin, PublishedPort { protocol: PortProtocol::Udp, ..plain.clone() }, None),
         ] {
             let app = app(protected.clone());
-            let found = ProtectedPaths::of([&app]).behind("web", &other);
+            let found = ProtectedPaths::of([&app]).behind(&"web".into(), &other);
             assert_eq!(found.first().map(|found| found.path.as_str()), expected, "{other:?}");
-            assert_eq!(ProtectedPaths::of([&app]).behind("api", &other), []);
+            assert_eq!(ProtectedPaths::of([&app]).behind(&"api".into(), &other), []);
         }
     }
 
@@ -143,7 +143,8 @@ mod tests {
         let new = protecting("/admin", "new");
         for (old_path, expected) in [("/admin", &["new"][..]), ("/staff", &["new", "old"])] {
             let old = protecting(old_path, "old");
-            let found = ProtectedPaths::of([&new, &old]).behind("web", &route("b", "", &json!({})));
+            let found =
+                ProtectedPaths::of([&new, &old]).behind(&"web".into(), &route("b", "", &json!({})));
             let logins = found.iter().filter_map(|path| path.options.basic_auth.as_ref());
             assert_eq!(logins.map(|auth| auth.secret.as_str()).collect::<Vec<_>>(), expected);
         }

@@ -13,7 +13,7 @@ use raptor_model::gateway::{
 };
 use raptor_model::route_options::RouteOptions;
 use raptor_model::service::{HttpRoute, NetworkMode, PortProtocol, PublishedPort, Replicas};
-use raptor_model::{AppRecord, AppSpec, NodeId, ServiceSpec, TaskId};
+use raptor_model::{AppName, AppRecord, AppSpec, NodeId, ServiceName, ServiceSpec, TaskId};
 use raptor_planner::services::DrainState;
 use raptor_planner::services::exposure::ExposureContext;
 use raptor_planner::services::status::ANY_ADDRESS;
@@ -31,17 +31,23 @@ const COMMON_HTTP_PORTS: [u16; 9] = [80, 3000, 4000, 5000, 8000, 8080, 8081, 888
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum ListenerKey<'a> {
     /// The listener for an entry of a service's `ports`.
-    Published { app: &'a str, service: &'a str, port: &'a PublishedPort },
+    Published { app: &'a AppName, service: &'a ServiceName, port: &'a PublishedPort },
     /// The listener through which other members reach this member's ready tasks.
-    Internal { app: &'a str, service: &'a str, port: u16, protocol: Protocol },
+    Internal { app: &'a AppName, service: &'a ServiceName, port: u16, protocol: Protocol },
     /// The listener through which other members reach this member's running tasks while no task is
     /// ready.
-    Running { app: &'a str, service: &'a str, port: u16, protocol: Protocol },
+    Running { app: &'a AppName, service: &'a ServiceName, port: u16, protocol: Protocol },
     /// The listener through which other members reach one replica of a service with
     /// `balance: hash`.
-    Slot { app: &'a str, service: &'a str, port: u16, slot: u32 },
+    Slot { app: &'a AppName, service: &'a ServiceName, port: u16, slot: u32 },
     /// The listener through which containers reach a service by its name.
-    Named { app: &'a str, service: &'a str, network: &'a str, port: u16, protocol: Protocol },
+    Named {
+        app: &'a AppName,
+        service: &'a ServiceName,
+        network: &'a str,
+        port: u16,
+        protocol: Protocol,
+    },
 }
 
 impl fmt::Display for ListenerKey<'_> {
@@ -122,7 +128,7 @@ pub(crate) fn listeners(
     publisher: &RouteBuilder<'_>,
     protected: &ProtectedPaths<'_>,
 ) -> Vec<Listener> {
-    let app = publisher.app.name.as_str();
+    let app = &publisher.app.name;
     let mut listeners = Vec::new();
     for (name, service) in &publisher.app.services {
         let ports =
@@ -175,7 +181,7 @@ pub(crate) fn release_task_ports(listeners: &mut Vec<Listener>, old: &AppSpec, n
     let owners = new.services.iter().filter(|(_, next)| next.may_open_host_ports());
     for (service, spec) in &old.services {
         // A service that only the new revision has may be this service under a new name.
-        let is_successor = |name: &String| {
+        let is_successor = |name: &ServiceName| {
             name == service
                 || !old.services.contains_key(name) && !new.services.contains_key(service)
         };
@@ -296,7 +302,7 @@ impl RouteBuilder<'_> {
     /// If `or_running` is set and no task is ready, the route leads to the tasks that are running.
     pub(crate) fn route(
         &self,
-        service: &str,
+        service: &ServiceName,
         port: u16,
         protocol: Protocol,
         or_running: bool,
@@ -319,7 +325,7 @@ impl RouteBuilder<'_> {
     }
 
     /// Returns the route to a service's tasks on this member only.
-    fn own_route(&self, service: &str, port: u16, includes_running: bool) -> Route {
+    fn own_route(&self, service: &ServiceName, port: u16, includes_running: bool) -> Route {
         let tasks = self.tasks.iter().filter(|task| task.id.service() == service);
         let ports = self.app.services.get(service).map_or(&[][..], |service| &service.ports);
         let backends = tasks
@@ -327,7 +333,7 @@ impl RouteBuilder<'_> {
         self.route_to(service, backends.collect())
     }
 
-    fn route_to(&self, service: &str, backends: Vec<Backend>) -> Route {
+    fn route_to(&self, service: &ServiceName, backends: Vec<Backend>) -> Route {
         let service = format!("{}/{service}", self.app.name);
         Route {
             host: None,
@@ -346,7 +352,7 @@ impl RouteBuilder<'_> {
     ///
     /// The oldest ready task is chosen, so that an update moves the hash keys only once, when the
     /// old task drains.
-    fn own_slots(&self, service: &str, port: u16) -> BTreeMap<u32, Option<Backend>> {
+    fn own_slots(&self, service: &ServiceName, port: u16) -> BTreeMap<u32, Option<Backend>> {
         let ports = self.app.services.get(service).map_or(&[][..], |service| &service.ports);
         let mut slots: BTreeMap<u32, Option<Backend>> = BTreeMap::new();
         for task in self.tasks.iter().filter(|task| task.id.service() == service) {
@@ -364,7 +370,7 @@ impl RouteBuilder<'_> {
     /// Hash keys are assigned to a slot, which outlives its tasks and moves with them. For a global
     /// service they are assigned to a member instead, because two members may use the same slot
     /// after a network partition.
-    fn hashing(&self, service: &str, port: u16) -> Option<HashBalancing> {
+    fn hashing(&self, service: &ServiceName, port: u16) -> Option<HashBalancing> {
         let spec = self.app.services.get(service)?;
         let key = spec.hash_key.clone()?;
         let replica = |slot: u32, node: NodeId, backend| {
@@ -390,7 +396,7 @@ impl RouteBuilder<'_> {
     /// Returns the listener for a published port, or `None` if this member does not open the port.
     fn published(
         &self,
-        service: &str,
+        service: &ServiceName,
         port: &PublishedPort,
         protected: &ProtectedPaths<'_>,
     ) -> Option<Listener> {
@@ -585,8 +591,8 @@ mod tests {
 
     fn app(port: PublishedPort) -> AppSpec {
         let service = ServiceSpec { ports: vec![port], ..ServiceSpec::default() };
-        let services = BTreeMap::from([("web".to_owned(), service)]);
-        AppSpec { name: "shop".to_owned(), services, ..AppSpec::default() }
+        let services = BTreeMap::from([("web".into(), service)]);
+        AppSpec { name: "shop".into(), services, ..AppSpec::default() }
     }
 
     /// Returns the name and the backend addresses of each listener.
@@ -608,7 +614,7 @@ mod tests {
             namespace: None,
         };
         let tasks = [KnownTask::adopted(now, RuntimeKind::Process, status).routing_state(now)];
-        let nodes = BTreeMap::from([("web".to_owned(), nodes.iter().copied().collect())]);
+        let nodes = BTreeMap::from([("web".into(), nodes.iter().copied().collect())]);
         let record = &AppRecord {
             observed: AppObservations { nodes, ..AppObservations::default() },
             ..AppRecord::default()
@@ -736,7 +742,7 @@ mod tests {
             let old = app(port);
             let mut new = old.clone();
             new.services =
-                [(name.to_owned(), ServiceSpec { network_mode, ..ServiceSpec::default() })].into();
+                [(name.into(), ServiceSpec { network_mode, ..ServiceSpec::default() })].into();
             release_task_ports(&mut listeners, &old, &new);
             assert_eq!(listeners.len(), left, "{published} {name} {network_mode:?}");
         }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use raptor_api::error::format_error_chain;
 use raptor_model::gateway::{ContainerNetwork, Listener, SAME_PORT_AS_CLIENT};
 use raptor_model::name::is_host_name;
-use raptor_model::{AppSpec, ClusterId, ServiceSpec, TaskId};
+use raptor_model::{AppName, AppSpec, ClusterId, ServiceName, ServiceSpec, TaskId};
 use raptor_runtime::{RuntimeKind, TaskRuntime};
 use raptor_sys::files::{self, FileError};
 use raptor_sys::process::is_installed;
@@ -44,7 +44,7 @@ pub(crate) struct ServiceNames {
     file: PathBuf,
     numbers: Numbers,
     /// The container networks that have been found, keyed by app name and [`network_id`].
-    networks: BTreeMap<(String, String), ContainerNetwork>,
+    networks: BTreeMap<(AppName, String), ContainerNetwork>,
     docker: Arc<dyn TaskRuntime>,
     cluster: ClusterId,
     /// The calls to the container engine that are in flight. Each returns the networks that it
@@ -52,9 +52,9 @@ pub(crate) struct ServiceNames {
     calls: JoinSet<Vec<(String, ContainerNetwork)>>,
     /// The call in flight for each app. An app has at most one, so that the removal of its networks
     /// cannot race with its next deploy.
-    busy: BTreeMap<String, task::Id>,
+    busy: BTreeMap<AppName, task::Id>,
     /// The apps whose networks have been checked since the last change.
-    checked: BTreeSet<String>,
+    checked: BTreeSet<AppName>,
     hosts_updates: JoinSet<()>,
     /// Serialises the updates of hosts files in the order of their start, so that the latest names
     /// win.
@@ -95,7 +95,7 @@ impl ServiceNames {
         !self.busy.is_empty()
     }
 
-    pub(crate) fn is_busy_with(&self, app: &str) -> bool {
+    pub(crate) fn is_busy_with(&self, app: &AppName) -> bool {
         self.busy.contains_key(app)
     }
 
@@ -162,7 +162,7 @@ impl ServiceNames {
 
     /// Starts removing the networks of an app that has no tasks left.
     /// Returns `false` without doing anything if another call for the app is still in flight.
-    pub(crate) fn remove_networks(&mut self, app: &str) -> bool {
+    pub(crate) fn remove_networks(&mut self, app: &AppName) -> bool {
         if self.is_busy_with(app) {
             return false;
         }
@@ -173,7 +173,7 @@ impl ServiceNames {
         let name = app.to_owned();
         let call = self.calls.spawn(async move {
             if let Err(error) = docker.remove_networks(cluster, &name).await {
-                tracing::warn!(error = %format_error_chain(&error), app = name, "cannot remove the networks of an app");
+                tracing::warn!(error = %format_error_chain(&error), app = name.as_str(), "cannot remove the networks of an app");
             }
             Vec::new()
         });
@@ -261,7 +261,7 @@ impl ServiceNames {
     pub(crate) fn hosts_file_entries(
         &self,
         app: &AppSpec,
-        service: &str,
+        service: &ServiceName,
         others: &[&AppSpec],
         published: &PublishOutcome,
     ) -> Hosts {
@@ -295,7 +295,11 @@ impl ServiceNames {
                         && let Some(address) = self.address(owner, name, network)
                     {
                         for host in names_in(owner, name, other, key) {
-                            found.push(HostEntry { is_alias: host != *name, name: host, address });
+                            found.push(HostEntry {
+                                is_alias: host != name.as_str(),
+                                name: host,
+                                address,
+                            });
                         }
                     }
                 }
@@ -313,7 +317,7 @@ impl ServiceNames {
         // A task that listens on its own name needs an address of its own.
         hosts.retain(|name, _| {
             let given = format!("--add-host={name}:");
-            name != service
+            name != service.as_str()
                 && hostname(own) != Some(name)
                 && !own.engine_options.iter().any(|option| option.starts_with(&given))
         });
@@ -333,7 +337,12 @@ impl ServiceNames {
 
     /// Returns the stable address of a service in one of its networks, or `None` if none has been
     /// assigned yet.
-    fn address(&self, app: &AppSpec, service: &str, network: &ContainerNetwork) -> Option<IpAddr> {
+    fn address(
+        &self,
+        app: &AppSpec,
+        service: &ServiceName,
+        network: &ContainerNetwork,
+    ) -> Option<IpAddr> {
         let number = self.numbers.get(&network.bridge)?.get(&service_key(app, service))?;
         network.gateway_address(*number).map(IpAddr::from)
     }
@@ -397,10 +406,10 @@ fn network_id(app: &AppSpec, key: &str) -> String {
 
 /// Returns the names of a service in the network `key`. As in Docker's DNS, each name also exists
 /// with `.NETWORK`.
-fn names_in(app: &AppSpec, name: &str, service: &ServiceSpec, key: &str) -> Vec<String> {
+fn names_in(app: &AppSpec, name: &ServiceName, service: &ServiceSpec, key: &str) -> Vec<String> {
     let given = app.networks.get(key).and_then(|network| network.name.clone());
     let network = given.unwrap_or_else(|| format!("{}_{key}", app.name));
-    let names = [name].into_iter().chain(service.aliases_in(key)).chain(hostname(service));
+    let names = [name.as_str()].into_iter().chain(service.aliases_in(key)).chain(hostname(service));
     let names = names.flat_map(|name| [name.to_owned(), format!("{name}.{network}")]);
     names.filter(|name| is_fit_for_hosts_file(name)).collect()
 }
@@ -429,7 +438,7 @@ fn hostname(service: &ServiceSpec) -> Option<&str> {
     is_fit_for_hosts_file(name).then_some(name)
 }
 
-fn service_key(app: &AppSpec, service: &str) -> String {
+fn service_key(app: &AppSpec, service: &ServiceName) -> String {
     format!("{}/{service}", app.name)
 }
 
@@ -470,7 +479,7 @@ mod tests {
         let networks = serde_json::from_value(networks).unwrap();
         let app = AppSpec { networks, ..AppSpec::default() };
 
-        assert_eq!(names_in(&app, "web", &service, "default"), ["web", "ok"]);
+        assert_eq!(names_in(&app, &"web".into(), &service, "default"), ["web", "ok"]);
     }
 
     #[test]
@@ -478,11 +487,11 @@ mod tests {
         let app = |name: &str, services| -> AppSpec {
             let networks = serde_json::json!({"default": {"name": "shared"}});
             let networks = serde_json::from_value(networks).unwrap();
-            AppSpec { name: name.to_owned(), services, networks, ..AppSpec::default() }
+            AppSpec { name: name.into(), services, networks, ..AppSpec::default() }
         };
         let service = |name: &str, aliases: &[&str]| {
             let aliases = aliases.iter().map(|alias| (*alias).to_owned()).collect();
-            (name.to_owned(), ServiceSpec { aliases, ..ServiceSpec::default() })
+            (name.into(), ServiceSpec { aliases, ..ServiceSpec::default() })
         };
         let shop = app("shop", [service("web", &[]), service("postgres", &["db"])].into());
         let blog = app("blog", [service("db", &[]), service("cache", &[])].into());
@@ -499,12 +508,17 @@ mod tests {
                 names.number("br-0", &service_key(owner, service));
             }
         }
-        let hosts = names.hosts_file_entries(&shop, "web", &[&blog], &PublishOutcome::default());
+        let hosts =
+            names.hosts_file_entries(&shop, &"web".into(), &[&blog], &PublishOutcome::default());
         assert_eq!(hosts["db"], hosts["postgres"]);
         assert_eq!(hosts["db.shared"], hosts["postgres"]);
         assert!(hosts.contains_key("cache"));
-        let hosts =
-            names.hosts_file_entries(&shop, "postgres", &[&blog], &PublishOutcome::default());
+        let hosts = names.hosts_file_entries(
+            &shop,
+            &"postgres".into(),
+            &[&blog],
+            &PublishOutcome::default(),
+        );
         assert!(!hosts.contains_key("db") && !hosts.contains_key("db.shared"), "{hosts:?}");
     }
 
@@ -521,13 +535,13 @@ mod tests {
             ("api", service(&["front", "back"], &[])),
             ("db", service(&["back"], &["--hostname=pg"])),
         ];
-        let services = services.map(|(name, service)| (name.to_owned(), service)).into();
-        let app = AppSpec { name: "shop".to_owned(), services, ..AppSpec::default() };
+        let services = services.map(|(name, service)| (name.into(), service)).into();
+        let app = AppSpec { name: "shop".into(), services, ..AppSpec::default() };
         let mut names = in_directory(tempfile::tempdir().unwrap().path());
         for (key, subnet) in [("front", [172, 18, 0, 0]), ("back", [172, 19, 0, 0])] {
             let bridge = format!("br-{key}");
             let network = ContainerNetwork { bridge, subnet: subnet.into(), prefix_length: 16 };
-            names.networks.insert(("shop".to_owned(), key.to_owned()), network);
+            names.networks.insert(("shop".into(), key.to_owned()), network);
         }
         let record = &AppRecord::default();
         let me = key(1).node_id();
@@ -542,7 +556,7 @@ mod tests {
         };
         names.listeners(&publisher, true);
         let outcome = |key: &str, address: &str| {
-            let network = names.networks.get(&("shop".to_owned(), key.to_owned())).cloned();
+            let network = names.networks.get(&("shop".into(), key.to_owned())).cloned();
             let listener = Listener {
                 name: String::new(),
                 address: [0; 4].into(),
@@ -562,8 +576,8 @@ mod tests {
             }
         };
         let reports = outcome("front", "172.18.128.2:80");
-        let found = |name, reports| {
-            let hosts = names.hosts_file_entries(&app, name, &[], reports);
+        let found = |name: &str, reports| {
+            let hosts = names.hosts_file_entries(&app, &name.into(), &[], reports);
             hosts.into_keys().collect::<Vec<String>>().join(" ")
         };
         assert_eq!(found("web", &reports), "api api.shop_front other.shop_front");

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use raptor_model::sections::{APPS_SECTION, CONFIG_SECTION};
 use raptor_model::{
-    EventKind, FieldChange, FieldPath, NewEvent, NodeId, Problem, Reason, Subject, SubjectKind,
-    Timestamp,
+    AppName, EventKind, FieldChange, FieldPath, NewEvent, NodeId, Problem, Reason, Subject,
+    SubjectKind, Timestamp,
 };
 use raptor_planner::problems::cluster::ClusterCondition;
 use raptor_store::document::{LostUpdate, WriteOrigin};
@@ -40,7 +40,7 @@ impl Core {
         for update in lost {
             if let Some(setting) = update.path.relative_to(&config) {
                 self.report_lost_setting(&setting, update);
-            } else if let Some(app) = commanded_app(update)
+            } else if let Some(app) = &commanded_app(update)
                 // A later command may have brought the value back.
                 && self.parts.document.json(&update.path) != update.value
             {
@@ -72,7 +72,7 @@ impl Core {
     /// Reports with a warning and an event that the command `winner` on `app` has undone `loser`.
     pub(super) fn report_lost_command(
         &mut self,
-        app: &str,
+        app: &AppName,
         loser: &WriteOrigin,
         winner: &WriteOrigin,
     ) {
@@ -88,11 +88,12 @@ impl Core {
 
         // Several members may find the same loser, and the journal lists an id only once.
         let finding = format!("found that {text}");
-        let event = NewEvent::new(loser.id.to_string(), EventKind::Deploy, app.to_owned(), finding);
+        let event =
+            NewEvent::new(loser.id.to_string(), EventKind::Deploy, app.to_string(), finding);
         self.parts.features.journal.record_event(event);
 
         let change = FieldChange::Set {
-            path: FieldPath::root().join(UNDONE_COMMANDS_SECTION).join(app),
+            path: FieldPath::root().join(UNDONE_COMMANDS_SECTION).join(app.as_str()),
             value: json!(UndoneCommand { at: wall_clock(), message: text }),
         };
         // The event and the log tell the user even if this write fails.
@@ -143,7 +144,7 @@ impl Core {
 }
 
 /// Returns the app whose command has made the `lost` write, or `None` if it was not a command.
-fn commanded_app(lost: &LostUpdate) -> Option<&str> {
+fn commanded_app(lost: &LostUpdate) -> Option<AppName> {
     let [section, app, field, ..] = lost.path.keys() else { return None };
     // Every deploy deletes the replica counts, whether or not there are any.
     let is_command = match field.as_str() {
@@ -151,5 +152,5 @@ fn commanded_app(lost: &LostUpdate) -> Option<&str> {
         "scale" => lost.value.is_some(),
         _ => false,
     };
-    if section == APPS_SECTION && is_command { Some(app) } else { None }
+    if section == APPS_SECTION && is_command { Some(app.as_str().into()) } else { None }
 }

@@ -185,7 +185,7 @@ impl Core {
         for command in &hidden {
             let result = self.parts.document.reinstate(&self.parts.key, now, command, &mut batches);
             if let Err(error) = result {
-                tracing::error!(app = command.app, %error, "a later command could not be applied");
+                tracing::error!(app = command.app.as_str(), %error, "a later command could not be applied");
             }
         }
 

@@ -33,7 +33,7 @@ impl Core {
 
     fn has_old_apps(&self) -> bool {
         self.staged.apps.keys().any(|app| {
-            let record = FieldPath::root().join(APPS_SECTION).join(app);
+            let record = FieldPath::root().join(APPS_SECTION).join(app.as_str());
             OLD_APP_FIELDS
                 .iter()
                 .any(|field| self.parts.document.json(&record.join(*field)).is_some())

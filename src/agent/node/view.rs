@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use raptor_model::Status;
 use raptor_model::exposure::MemberNetwork;
 use raptor_model::gateway::GatewayNetwork;
+use raptor_model::{AppName, ServiceName, Status};
 use raptor_store::document::Records;
 use raptor_sys::os::has_cap_net_admin;
 
@@ -161,6 +161,6 @@ pub(super) fn affects_secret_readers(old: &DocumentView, new: &DocumentView) -> 
 }
 
 /// Returns each app with those of its services that have a DNS name.
-fn service_names(document: &DocumentView) -> impl Iterator<Item = (&String, Vec<&String>)> {
+fn service_names(document: &DocumentView) -> impl Iterator<Item = (&AppName, Vec<&ServiceName>)> {
     document.apps.iter().map(|(name, app)| (name, app.observed.nodes.keys().collect()))
 }

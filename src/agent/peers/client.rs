@@ -411,7 +411,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_log_may_be_longer_than_the_limit() {
-        let logs = GetOwnLogs(LogsRequest { app: "shop".to_owned(), ..LogsRequest::default() });
+        let logs = GetOwnLogs(LogsRequest { app: "shop".into(), ..LogsRequest::default() });
         assert!(is_read(&ListApps, "200 OK", BODY_SIZE_MAX).await);
         assert!(!is_read(&ListApps, "200 OK", BODY_SIZE_MAX + 1).await);
         assert!(is_read(&logs, "200 OK", BODY_SIZE_MAX + 1).await);

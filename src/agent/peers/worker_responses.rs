@@ -334,7 +334,7 @@ fn check_log_line(
     } else {
         worker.grant.runs(task.app(), task.service())
     };
-    if is_own && task.app() == asked.app { Ok(Some(line)) } else { Ok(None) }
+    if is_own && task.app() == &asked.app { Ok(Some(line)) } else { Ok(None) }
 }
 
 /// Removes everything from a worker's report that the worker may not claim.
@@ -430,7 +430,7 @@ fn may_report(worker: &Worker, sample: &MetricSample) -> bool {
     sample.labels.iter().all(|(key, value)| match key.as_str() {
         // Prometheus identifies the member by these labels.
         "instance" | "job" => false,
-        "app" => worker.grant.apps.contains(value),
+        "app" => worker.grant.apps.contains(value.as_str()),
         "task" => value.parse().is_ok_and(|id: TaskId| worker.grant.runs(id.app(), id.service())),
         // Routes name their service as `APP/SERVICE`. Tasks have a separate label for their app.
         "service" => value.split_once('/').is_none_or(|(app, _)| worker.grant.apps.contains(app)),

@@ -6,7 +6,8 @@ use std::time::Duration;
 use raptor_model::gateway::ListenerError;
 use raptor_model::service::Runtime;
 use raptor_model::{
-    DataKey, JobRun, JobState, Name, NodeId, Problem, ServiceSpec, Subject, Timestamp,
+    AppName, DataKey, JobRun, JobState, Name, NodeId, Problem, ServiceName, ServiceSpec, Subject,
+    Timestamp,
 };
 use raptor_planner::problems::apps::AppCondition;
 use raptor_planner::problems::members::MemberCondition;
@@ -26,7 +27,7 @@ impl KnownApp {
     /// Builds the planner's view of the app `name` from its record and the members' reports.
     pub(crate) fn planner_view(
         &self,
-        name: &str,
+        name: &AppName,
         members: &KnownReports,
         is_member_missing: bool,
     ) -> AppView {
@@ -93,7 +94,7 @@ impl KnownApp {
     /// Describes the state of the app `name` and its services for the API.
     pub(crate) fn report(
         &self,
-        name: &str,
+        name: &AppName,
         plan: &ServicePlan,
         members: &KnownReports,
         now: Timestamp,
@@ -110,7 +111,7 @@ impl KnownApp {
         }
 
         let tasks = AppTasks::new(name, members);
-        let report = |(service, spec): (&String, &ServiceSpec)| {
+        let report = |(service, spec): (&ServiceName, &ServiceSpec)| {
             self.service_report(&tasks, service, spec, plan, now)
         };
         AppReport {
@@ -140,7 +141,7 @@ impl KnownApp {
     /// Warns of each task that listens on no port, although its service has listened before.
     /// Nothing else would show that, because a task without a port or a health check in the Compose
     /// file is ready as soon as it runs.
-    fn stopped_listening_warnings(&self, app: &str, members: &KnownReports) -> Vec<Problem> {
+    fn stopped_listening_warnings(&self, app: &AppName, members: &KnownReports) -> Vec<Problem> {
         let mut warnings = Vec::new();
         for (_, member, task) in tasks_of(app, members) {
             let state = aged(task.condition, member.age);
@@ -159,7 +160,7 @@ impl KnownApp {
     fn service_report(
         &self,
         app_tasks: &AppTasks<'_>,
-        service: &str,
+        service: &ServiceName,
         spec: &ServiceSpec,
         plan: &ServicePlan,
         now: Timestamp,
@@ -224,7 +225,7 @@ impl KnownApp {
                 && tasks_of(app, members).any(|(.., task)| self.releases_ports(&task.report));
         }
 
-        let waiting = plan.waiting.iter().filter(|waiting| waiting.service == service);
+        let waiting = plan.waiting.iter().filter(|waiting| waiting.service == *service);
         let mut notes: Vec<String> =
             waiting.map(|waiting| waiting.reason.clone()).chain(problem).collect();
         notes.dedup();
@@ -250,7 +251,7 @@ impl KnownApp {
 }
 
 /// Returns the services and volumes that a service needs. See [`ServiceReport::depends_on`].
-fn dependencies(app: &str, target: &ServiceTarget) -> BTreeSet<Subject> {
+fn dependencies(app: &AppName, target: &ServiceTarget) -> BTreeSet<Subject> {
     let mut subjects: BTreeSet<Subject> =
         target.needs.iter().map(|need| Subject::service(app, &need.service)).collect();
 
@@ -288,13 +289,13 @@ pub(crate) type KnownReports = BTreeMap<NodeId, KnownReport>;
 
 /// The tasks of one app in the members' reports.
 struct AppTasks<'a> {
-    app: &'a str,
+    app: &'a AppName,
     members: &'a KnownReports,
-    by_service: BTreeMap<&'a str, Vec<(&'a KnownReport, &'a MemberTask)>>,
+    by_service: BTreeMap<&'a ServiceName, Vec<(&'a KnownReport, &'a MemberTask)>>,
 }
 
 impl<'a> AppTasks<'a> {
-    fn new(app: &'a str, members: &'a KnownReports) -> Self {
+    fn new(app: &'a AppName, members: &'a KnownReports) -> Self {
         let mut by_service: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (_, member, task) in tasks_of(app, members) {
             by_service.entry(task.report.id.service()).or_default().push((member, task));
@@ -305,7 +306,7 @@ impl<'a> AppTasks<'a> {
 
 /// Iterates over the tasks of `app`, each with the id and the report of its member.
 fn tasks_of<'a>(
-    app: &'a str,
+    app: &'a AppName,
     members: &'a KnownReports,
 ) -> impl Iterator<Item = (NodeId, &'a KnownReport, &'a MemberTask)> {
     let of_member = move |(node, member): (&'a NodeId, &'a KnownReport)| {
@@ -315,10 +316,10 @@ fn tasks_of<'a>(
     members.iter().flat_map(of_member)
 }
 
-fn fetches_of(app: &str, members: &KnownReports) -> Vec<FetchView> {
+fn fetches_of(app: &AppName, members: &KnownReports) -> Vec<FetchView> {
     let mut fetches = Vec::new();
     for (node, member) in members {
-        for fetch in member.report.fetches.iter().filter(|fetch| fetch.order.app == app) {
+        for fetch in member.report.fetches.iter().filter(|fetch| fetch.order.app == *app) {
             fetches.push(FetchView {
                 service: fetch.order.service.clone(),
                 slot: fetch.order.slot,
@@ -332,7 +333,7 @@ fn fetches_of(app: &str, members: &KnownReports) -> Vec<FetchView> {
     fetches
 }
 
-pub(super) fn apps_with_tasks(members: &KnownReports) -> BTreeSet<&str> {
+pub(super) fn apps_with_tasks(members: &KnownReports) -> BTreeSet<&AppName> {
     let tasks = members.values().flat_map(|member| &member.report.tasks);
     tasks.map(|task| task.report.id.app()).collect()
 }
@@ -347,9 +348,9 @@ fn aged(state: TaskState, age: Duration) -> TaskState {
 }
 
 /// Builds the report for an app that was removed from the document, but still has tasks.
-pub(super) fn removed_app_report(app: &str, members: &KnownReports) -> AppReport {
+pub(super) fn removed_app_report(app: &AppName, members: &KnownReports) -> AppReport {
     let tasks = AppTasks::new(app, members);
-    let report = |service: &str| ServiceReport {
+    let report = |service: &ServiceName| ServiceReport {
         service: service.to_owned(),
         counts: Some(TaskCounts { ready: 0, replicas: 0 }),
         kind: ServiceKind::Free,
@@ -379,7 +380,7 @@ pub(super) fn removed_app_report(app: &str, members: &KnownReports) -> AppReport
 /// containers usually does not count. See [`ServiceReport::engine_problems`].
 fn engine_problems(
     tasks: &AppTasks<'_>,
-    service: &str,
+    service: &ServiceName,
     spec: Option<&ServiceSpec>,
 ) -> BTreeSet<Problem> {
     let own_tasks = tasks.by_service.get(service).into_iter().flatten();

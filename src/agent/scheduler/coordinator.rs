@@ -24,7 +24,9 @@ use raptor_api::request::PerformActions;
 use raptor_api::{AgentError, WriteRequest};
 use raptor_model::snapshot::VolumeProtectionStatus;
 use raptor_model::timeouts::MEMBER_RESPONSE_TIMEOUT;
-use raptor_model::{AppRecords, ClusterId, HookEvent, NodeId, Purpose, Status};
+use raptor_model::{
+    AppName, AppRecords, ClusterId, HookEvent, NodeId, Purpose, ServiceName, Status,
+};
 use raptor_planner::services::member_report::{MemberReport, TaskAction};
 use raptor_planner::services::plan::MemberViews;
 use raptor_planner::services::plan::round::{
@@ -281,7 +283,7 @@ impl Coordinator {
         &self,
         term: &mut Term,
         seen: &Membership,
-        views: &BTreeMap<String, AppView>,
+        views: &BTreeMap<AppName, AppView>,
         members: &MemberViews,
     ) -> Result<WriteOutcome, AgentError> {
         let mut decisions = Decisions::default();
@@ -346,7 +348,7 @@ impl Coordinator {
         let mut changes =
             placement_changes(app, &known.record, &plan.volumes, &serving_nodes(view));
         changes.extend(hash_slot_changes(known, view));
-        let may_recover = |service: &str| {
+        let may_recover = |service: &ServiceName| {
             let rollout = RolloutId {
                 app: app.clone(),
                 service: service.to_owned(),
@@ -427,10 +429,10 @@ impl Coordinator {
         &self,
         term: &Term,
         seen: &Membership,
-        plans: &BTreeMap<String, ServicePlan>,
+        plans: &BTreeMap<AppName, ServicePlan>,
         members: &KnownReports,
     ) {
-        let mut reports: BTreeMap<String, AppReport> = BTreeMap::new();
+        let mut reports: BTreeMap<AppName, AppReport> = BTreeMap::new();
         for app in apps_with_tasks(members).into_iter().filter(|app| !plans.contains_key(*app)) {
             reports.insert(app.to_owned(), removed_app_report(app, members));
         }
@@ -505,7 +507,7 @@ impl Coordinator {
 
     /// Queues the [`HookEvent::CopyLate`] hooks for each volume whose replication is late now, but
     /// was not late in the previous report.
-    fn queue_late_copy_hooks(&self, app: &str, volumes: &[VolumeProtectionStatus]) {
+    fn queue_late_copy_hooks(&self, app: &AppName, volumes: &[VolumeProtectionStatus]) {
         let last = self.scheduler.reports.borrow();
         let last = last.as_ref().and_then(|reports| reports.by_app.get(app));
         for VolumeProtectionStatus { volume, copied_at, .. } in
@@ -648,7 +650,7 @@ mod tests {
     fn task_that_flaps_causes_few_writes() {
         let record = AppRecord {
             observed: AppObservations {
-                unready: [("web".to_owned(), true)].into(),
+                unready: [("web".into(), true)].into(),
                 ..AppObservations::default()
             },
             ..AppRecord::default()
@@ -656,11 +658,8 @@ mod tests {
         let mut recoveries = RecoveryRateLimiter::default();
         let mut writes = |seconds: u64, attempt: &str| {
             let now = Moment::at(Duration::from_secs(seconds));
-            let rollout = RolloutId {
-                app: "shop".to_owned(),
-                service: "web".to_owned(),
-                attempt: attempt.into(),
-            };
+            let rollout =
+                RolloutId { app: "shop".into(), service: "web".into(), attempt: attempt.into() };
             let count = unready_mark_changes(&record, &AppView::default(), |_| {
                 recoveries.allows(now, &rollout)
             })

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_model::service::Replicas;
-use raptor_model::{AppRecord, DataKey, FieldChange, NodeId, UnnamedVolume};
+use raptor_model::{AppName, AppRecord, DataKey, FieldChange, NodeId, UnnamedVolume};
 use raptor_planner::app_fields::{ObservedFields, OwnershipFields};
 use raptor_planner::services::TaskState;
 use raptor_planner::services::desired::command_hash;
@@ -24,7 +24,7 @@ const SERVER_AGE: Duration = Duration::from_secs(10);
 /// Returns the document changes that record the unnamed volumes, global data and servers that the
 /// app's tasks report.
 pub(super) fn reported_data_changes(
-    app: &str,
+    app: &AppName,
     known: &KnownApp,
     reports: &KnownReports,
 ) -> Vec<FieldChange> {
@@ -44,7 +44,7 @@ pub(super) fn reported_data_changes(
 /// Returns the changes that record which services are servers rather than jobs. A service counts as
 /// a server once one of its tasks listens on a port and is older than [`SERVER_AGE`].
 fn server_changes(
-    app: &str,
+    app: &AppName,
     known: &KnownApp,
     tasks: &[(NodeId, &MemberTask)],
 ) -> Vec<FieldChange> {
@@ -78,7 +78,7 @@ fn server_changes(
 /// Returns the changes that record new unnamed volumes with their owners, and forget those that no
 /// task uses any more.
 fn unnamed_volume_changes(
-    app: &str,
+    app: &AppName,
     known: &KnownApp,
     tasks: &[(NodeId, &MemberTask)],
 ) -> Vec<FieldChange> {
@@ -106,7 +106,7 @@ fn unnamed_volume_changes(
     for (name, volume) in &record.ownership.unnamed_volumes {
         let is_settled = tasks.iter().any(|(_, task)| {
             let id = &task.report.id;
-            id.service() == volume.service
+            id.service() == &volume.service
                 && id.slot() != 0
                 && [0, id.slot()].contains(&volume.slot)
                 && matches!(task.condition, TaskState::Ready { .. })
@@ -123,7 +123,7 @@ fn unnamed_volume_changes(
 
 /// Returns the changes that stop listing the owner of a volume among the members with global data,
 /// once no global service uses the volume. The owner could otherwise never be rid of that data.
-fn formerly_global_changes(app: &str, record: &AppRecord) -> Vec<FieldChange> {
+fn formerly_global_changes(app: &AppName, record: &AppRecord) -> Vec<FieldChange> {
     let mut changes = Vec::new();
     for (key, nodes) in &record.ownership.global_volumes {
         let Some(owner) = record.owners.get(key) else { continue };
@@ -138,7 +138,7 @@ fn formerly_global_changes(app: &str, record: &AppRecord) -> Vec<FieldChange> {
 /// Returns the changes that add each member on which a global service has started to the locations
 /// of its data.
 fn global_data_changes(
-    app: &str,
+    app: &AppName,
     known: &KnownApp,
     tasks: &[(NodeId, &MemberTask)],
 ) -> Vec<FieldChange> {

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use raptor_model::service::FailureAction;
 use raptor_model::{
-    AppRecord, Attempt, AttemptFailure, DataKey, EventKind, FieldChange, HookEvent, Moment, NodeId,
-    Revision,
+    AppName, AppRecord, Attempt, AttemptFailure, DataKey, EventKind, FieldChange, HookEvent,
+    Moment, NodeId, Revision, ServiceName,
 };
 use raptor_planner::app_fields::{IntentFields, ObservedFields};
 use raptor_planner::services::deploy::acceptance_change;
@@ -33,8 +33,8 @@ const RECOVERIES_WINDOW: Duration = Duration::from_secs(3600);
 /// The identity of one service within one deploy attempt.
 #[derive(Clone, PartialEq)]
 pub(crate) struct RolloutId {
-    pub(crate) app: String,
-    pub(crate) service: String,
+    pub(crate) app: AppName,
+    pub(crate) service: ServiceName,
     pub(crate) attempt: Attempt,
 }
 
@@ -65,7 +65,7 @@ impl RecoveryRateLimiter {
 /// An event that the coordinator records in the journal.
 pub(crate) struct JournalEvent {
     pub(crate) kind: EventKind,
-    pub(crate) app: String,
+    pub(crate) app: AppName,
     pub(crate) text: String,
     /// The cause of the failure, or `None` if the event reports no failure.
     pub(crate) error: Option<String>,
@@ -97,7 +97,7 @@ impl Decisions {
 
     /// Removes the finished move of `service` from the document, and adds a journal event if the
     /// move was abandoned.
-    pub(crate) fn end_move(&mut self, app: &str, service: &str, outcome: &MoveOutcome) {
+    pub(crate) fn end_move(&mut self, app: &AppName, service: &ServiceName, outcome: &MoveOutcome) {
         let mut changes = vec![IntentFields(app).moves().entry(service).unset()];
 
         if let MoveOutcome::Abandoned { reason } = outcome {
@@ -151,8 +151,8 @@ impl Decisions {
 
 /// Returns the members on which each service has a live task that is not draining, keyed by service
 /// name.
-pub(crate) fn serving_nodes(view: &AppView) -> BTreeMap<String, BTreeSet<NodeId>> {
-    let mut nodes: BTreeMap<String, BTreeSet<NodeId>> = BTreeMap::new();
+pub(crate) fn serving_nodes(view: &AppView) -> BTreeMap<ServiceName, BTreeSet<NodeId>> {
+    let mut nodes: BTreeMap<ServiceName, BTreeSet<NodeId>> = BTreeMap::new();
     for task in view.tasks.iter().filter(|task| task.is_alive() && task.traffic == DrainState::Open)
     {
         nodes.entry(task.service.clone()).or_default().insert(task.node);
@@ -163,10 +163,10 @@ pub(crate) fn serving_nodes(view: &AppView) -> BTreeMap<String, BTreeSet<NodeId>
 /// Returns the changes that record the owners of new data (`volumes`, keyed by data key), and the
 /// members of each service (`nodes`) where those differ from the document.
 pub(super) fn placement_changes(
-    app: &str,
+    app: &AppName,
     record: &AppRecord,
     volumes: &BTreeMap<DataKey, NodeId>,
-    nodes: &BTreeMap<String, BTreeSet<NodeId>>,
+    nodes: &BTreeMap<ServiceName, BTreeSet<NodeId>>,
 ) -> Vec<FieldChange> {
     let mut changes = Vec::new();
     for (key, node) in volumes {
@@ -188,13 +188,13 @@ pub(super) fn placement_changes(
 pub(crate) fn unready_mark_changes(
     record: &AppRecord,
     view: &AppView,
-    mut may_recover: impl FnMut(&str) -> bool,
+    mut may_recover: impl FnMut(&ServiceName) -> bool,
 ) -> Vec<FieldChange> {
     let is_late = |task: &&TaskView| {
         matches!(task.state, TaskState::Unready { lasted, .. } if lasted >= UNREADY_TIME)
             && task.program == ProgramState::Running
     };
-    let mut unready: BTreeSet<&String> =
+    let mut unready: BTreeSet<&ServiceName> =
         view.tasks.iter().filter(is_late).map(|task| &task.service).collect();
     for task in view.tasks.iter().filter(|task| task.is_serving()) {
         unready.remove(&task.service);
@@ -242,16 +242,16 @@ pub(crate) fn hash_slot_changes(app: &KnownApp, view: &AppView) -> Vec<FieldChan
 /// Returns the changes that accept `revision` as good, and delete the records of jobs and failures
 /// that it makes obsolete.
 pub(super) fn acceptance_changes(
-    app: &str,
+    app: &AppName,
     record: &AppRecord,
     revision: &Revision,
 ) -> Vec<FieldChange> {
     let mut changes = vec![acceptance_change(app, record, revision)];
     changes.extend(jobs::delete_obsolete_triggers(app, record, revision));
 
-    let has_service = |name: &&String| {
+    let has_service = |name: &&ServiceName| {
         let service = owning_service(name);
-        record.all_specs().any(|spec| spec.services.contains_key(service))
+        record.all_specs().any(|spec| spec.services.contains_key(&service))
     };
     for (job, runs) in record.job_runs.iter().filter(|(job, _)| !has_service(job)) {
         if !runs.values().any(|run| run.state.is_active()) {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use raptor_model::{AppRecords, Attempt};
+use raptor_model::{AppName, AppRecords, Attempt};
 use raptor_sys::sync::lock;
 use tokio::time::Instant;
 
@@ -15,7 +15,7 @@ use tokio::time::Instant;
 /// state.
 #[derive(Clone, Default)]
 pub(crate) struct DeployArrivals {
-    by_app: Arc<Mutex<BTreeMap<String, Arrival>>>,
+    by_app: Arc<Mutex<BTreeMap<AppName, Arrival>>>,
 }
 
 struct Arrival {
@@ -41,7 +41,7 @@ impl DeployArrivals {
 
     /// Returns for how long this member has known that `attempt` is desired, or zero if it has not
     /// been recorded yet.
-    pub(crate) fn age(&self, app: &str, attempt: &Attempt) -> Duration {
+    pub(crate) fn age(&self, app: &AppName, attempt: &Attempt) -> Duration {
         match lock(&self.by_app).get(app) {
             Some(arrival) if arrival.attempt == *attempt => arrival.at.elapsed(),
             _ => Duration::ZERO,

@@ -74,11 +74,8 @@ async fn apps_without(
     let repositories = surviving_repositories(agent, members, dead).await?;
 
     let reports = agent.scheduler.reports.borrow().clone().unwrap_or_default();
-    let copies = reports
-        .by_app
-        .iter()
-        .map(|(app, report)| (app.as_str(), report.volumes.as_slice()))
-        .collect();
+    let copies =
+        reports.by_app.iter().map(|(app, report)| (app, report.volumes.as_slice())).collect();
     Ok(AssumedFailure {
         dead,
         members,

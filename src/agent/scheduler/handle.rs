@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use raptor_api::one_off::{PlaceRun, RunPlace};
 use raptor_api::snapshots::PlanMoves;
 use raptor_api::{AgentError, PlanRequest};
-use raptor_model::{AppRecord, AppRecords, Attempt, JobTrigger};
+use raptor_model::{AppName, AppRecord, AppRecords, Attempt, JobTrigger};
 use raptor_planner::services::plan::{
     MemberViews, MovePlan, MovePlanner, forecast_drain, members_with_load, place_one_off,
 };
@@ -41,7 +41,7 @@ pub(crate) fn check_reports_current(reports: &AppReports) -> Result<(), AgentErr
 
 /// The input of the last planning round: the view of each app, keyed by name, and the views of the
 /// members.
-pub(crate) type AppViews = Arc<(BTreeMap<String, AppView>, MemberViews)>;
+pub(crate) type AppViews = Arc<(BTreeMap<AppName, AppView>, MemberViews)>;
 
 /// The results of the coordinator's last round. Clones share them.
 #[derive(Clone, Default)]
@@ -79,7 +79,7 @@ impl SchedulerHandle {
     pub(crate) fn dry_run(
         &self,
         vault: &Vault,
-        app: &str,
+        app: &AppName,
         record: Option<&AppRecord>,
         request: &PlanRequest,
         seen: &FleetObservation,
@@ -111,7 +111,7 @@ impl SchedulerHandle {
         let possible = if members.is_empty() {
             Membership::from_observation(seen).assumed_member_views()
         } else {
-            members_with_load(members, views.values().filter(|other| other.name != app))
+            members_with_load(members, views.values().filter(|other| other.name != *app))
         };
         Ok(dry_run(view, &possible))
     }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raptor_model::{
-    AppRecord, FieldChange, JobRun, JobState, JobTrigger, NodeId, RecordedRuns, Revision, Schedule,
-    ServiceSpec, Timestamp,
+    AppName, AppRecord, FieldChange, JobRun, JobState, JobTrigger, NodeId, RecordedRuns, Revision,
+    Schedule, ServiceName, ServiceSpec, Timestamp,
 };
 use raptor_planner::app_fields::{IntentFields, ObservedFields};
 use raptor_planner::services::plan::JobRuns;
@@ -21,7 +21,7 @@ const SCHEDULE_WINDOW: Duration = Duration::from_secs(60);
 
 /// Returns the trigger of each job, keyed by service name, without scheduled triggers that have
 /// expired.
-pub(super) fn triggers(record: &AppRecord, now: Timestamp) -> BTreeMap<String, JobTrigger> {
+pub(super) fn triggers(record: &AppRecord, now: Timestamp) -> BTreeMap<ServiceName, JobTrigger> {
     let mut triggers = record.intent.job_triggers.clone();
     triggers.retain(|_, trigger| !trigger.is_scheduled || now.since(trigger.at) < SCHEDULE_WINDOW);
     triggers
@@ -96,7 +96,7 @@ fn scheduled_triggers(app: &KnownApp, view: &AppView, now: Timestamp) -> Vec<Fie
 /// Deletes the scheduled triggers whose times are not in the schedules of the accepted `revision`.
 /// They would count as missed runs.
 pub(super) fn delete_obsolete_triggers(
-    app: &str,
+    app: &AppName,
     record: &AppRecord,
     revision: &Revision,
 ) -> Vec<FieldChange> {
@@ -117,7 +117,7 @@ pub(super) fn delete_obsolete_triggers(
 /// Returns the last run of each replica of a job.
 pub(super) fn last_runs_of<'a>(
     record: &'a AppRecord,
-    service: &str,
+    service: &ServiceName,
 ) -> impl Iterator<Item = &'a JobRun> + use<'a> {
     record.job_runs.get(service).into_iter().flat_map(BTreeMap::values)
 }
@@ -154,7 +154,7 @@ fn changed_runs(
 /// attention is reported.
 pub(super) fn last_run_report(
     record: &AppRecord,
-    service: &str,
+    service: &ServiceName,
     spec: &ServiceSpec,
     plan: &ServicePlan,
     members: &KnownReports,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use raptor_api::request::{GetLastLines, GetMemberReport, PerformActions};
 use raptor_api::{AgentError, PrefetchImage, WriteRequest};
-use raptor_model::{EventKind, NodeId, SchedulingStamp};
+use raptor_model::{AppName, EventKind, NodeId, SchedulingStamp};
 use raptor_planner::services::member_report::{FetchOrder, MemberReport, TaskAction};
 use raptor_planner::services::plan::FetchState;
 use tokio::time::{Instant, sleep};
@@ -38,7 +38,7 @@ pub(crate) trait MemberLink: Send + Sync {
     async fn pull(&self, node: NodeId) -> Result<(), AgentError>;
 
     /// Records an event in the journal.
-    fn record(&self, kind: EventKind, app: &str, text: String, error: Option<String>);
+    fn record(&self, kind: EventKind, app: &AppName, text: String, error: Option<String>);
 
     /// Waits until `node` has a report whose version is not `after`, and returns it. If nothing
     /// changes for some seconds, returns the unchanged report.
@@ -86,7 +86,7 @@ impl MemberLink for AgentLink {
         self.cluster.flush().await
     }
 
-    fn record(&self, kind: EventKind, app: &str, text: String, error: Option<String>) {
+    fn record(&self, kind: EventKind, app: &AppName, text: String, error: Option<String>) {
         self.journal.record_agent_action(kind, app, text, error);
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use raptor_model::exposure::Scope;
 use raptor_model::service::{PublishedPort, Runtime};
-use raptor_model::{AppRecord, AppSpec, Name, NodeId, Problem};
+use raptor_model::{AppName, AppRecord, AppSpec, Name, NodeId, Problem, ServiceName};
 use raptor_planner::problems::apps::AppCondition;
 use raptor_planner::problems::members::MemberCondition;
 use raptor_planner::services::member_report::{MemberReport, MemberTask};
@@ -71,7 +71,7 @@ pub(super) fn gateway_problem(member: &KnownReport) -> Option<Problem> {
 }
 
 /// Returns a problem if `member` has process tasks of `app`, but cannot read their state.
-pub(super) fn process_runtime_problem(app: &str, member: &KnownReport) -> Option<Problem> {
+pub(super) fn process_runtime_problem(app: &AppName, member: &KnownReport) -> Option<Problem> {
     let mut tasks = member.report.tasks.iter().map(|task| &task.report);
     let has_processes = tasks.any(|task| task.id.app() == app && !task.is_container);
     if !has_processes {
@@ -174,11 +174,11 @@ pub(super) fn privilege_warnings(app: &AppSpec, member: &KnownReport) -> Vec<Pro
         return Vec::new();
     }
 
-    let runs = |service: &str| {
+    let runs = |service: &ServiceName| {
         report
             .tasks
             .iter()
-            .any(|task| task.report.id.app() == app.name && task.report.id.service() == service)
+            .any(|task| task.report.id.app() == &app.name && task.report.id.service() == service)
     };
     let hides_client = |port: &PublishedPort| {
         let is_loopback = port.host_ip.is_some_and(|ip| ip.is_loopback())

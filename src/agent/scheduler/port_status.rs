@@ -7,7 +7,7 @@ use raptor_model::gateway::{
     HTTP_PORT, HTTPS_PORT, ListenerError, ListenerReport, NameTarget, UrlCheck,
 };
 use raptor_model::service::PublishedPort;
-use raptor_model::{AppRecord, Name, ServiceSpec, TaskId};
+use raptor_model::{AppName, AppRecord, Name, ServiceName, ServiceSpec, TaskId};
 use raptor_planner::services::exposure::{self, ExposureContext};
 use raptor_planner::services::member_report::MemberReport;
 use raptor_planner::services::status::{ForwardingFault, UnpublishedPort};
@@ -30,8 +30,8 @@ pub(super) struct PortStatus {
 /// Collects the state of a service's published ports from the members' reports.
 pub(super) fn port_status(
     record: &AppRecord,
-    app: &str,
-    service: &str,
+    app: &AppName,
+    service: &ServiceName,
     spec: &ServiceSpec,
     members: &KnownReports,
 ) -> PortStatus {

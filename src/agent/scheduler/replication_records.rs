@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raptor_model::lease::Grantors;
 use raptor_model::snapshot::VolumeProtectionStatus;
-use raptor_model::{AppRecord, FieldChange, NodeId, Problem, Purpose, Status, Timestamp};
+use raptor_model::{AppName, AppRecord, FieldChange, NodeId, Problem, Purpose, Status, Timestamp};
 use raptor_planner::app_fields::OwnershipFields;
 use raptor_planner::services::AppView;
 use raptor_planner::services::forks::leftovers;
@@ -125,7 +125,7 @@ pub(super) fn standby_changes(
 /// Returns the change that updates [`raptor_model::DataOwnership::replicating_members`], or `None`
 /// if that list is up to date.
 fn replicating_members_change(
-    app: &str,
+    app: &AppName,
     record: &AppRecord,
     seen: &Membership,
     reports: &KnownReports,
@@ -134,7 +134,7 @@ fn replicating_members_change(
     for (holder, known) in reports {
         for repository in &known.report.copies.repositories {
             let owner = repository.id.owner;
-            let is_copy = repository.id.app == app
+            let is_copy = repository.id.app == *app
                 && !repository.snapshots.is_empty()
                 && record.ownership.standbys.get(&owner).is_some_and(|all| all.contains(holder));
             if is_copy && !seen.host_groups.are_on_same_host(*holder, owner) {
@@ -154,7 +154,7 @@ fn replicating_members_change(
 /// reported a lease, returns those that the document records, because it may still hold a lease
 /// from them.
 fn grantors_of_lease(
-    app: &str,
+    app: &AppName,
     record: &AppRecord,
     owner: NodeId,
     seen: &Membership,
@@ -185,7 +185,7 @@ fn grantors_of_lease(
 /// or `None` if the list is up to date. A member without a complete report keeps its recorded
 /// state.
 fn snapshot_members_change(
-    app: &str,
+    app: &AppName,
     record: &AppRecord,
     seen: &Membership,
     reports: &KnownReports,
@@ -199,7 +199,7 @@ fn snapshot_members_change(
             return was_holder(node);
         };
         let repositories =
-            known.report.copies.repositories.iter().filter(|repository| repository.id.app == app);
+            known.report.copies.repositories.iter().filter(|repository| repository.id.app == *app);
         repositories
             .flat_map(|repository| &repository.snapshots)
             .any(|snapshot| !snapshot.kind.expires())
@@ -224,7 +224,7 @@ fn snapshot_members_change(
 /// Returns the changes that record which former owners have compared their old volumes with the
 /// current data. A member's report counts only for its own files.
 pub(super) fn leftover_check_changes(
-    app: &str,
+    app: &AppName,
     record: &AppRecord,
     reports: &KnownReports,
 ) -> Vec<FieldChange> {
@@ -271,7 +271,7 @@ pub(super) fn awaits_sync_after_boot(
 /// `silent_since` is when each unreachable member was last seen. Those times stay the same from
 /// round to round, so that rounding does not change the messages.
 pub(super) fn assess_copies(
-    app: &str,
+    app: &AppName,
     record: &AppRecord,
     seen: &Membership,
     reports: &KnownReports,
@@ -335,7 +335,7 @@ mod tests {
         report.copies.is_complete = kind.is_some();
         if let Some(kind) = kind {
             report.copies.repositories.push(RepositoryReport {
-                id: RepositoryId { app: "shop".to_owned(), owner: node },
+                id: RepositoryId { app: "shop".into(), owner: node },
                 holder: node,
                 snapshots: vec![Snapshot { kind, ..Snapshot::default() }],
                 notice: None,
@@ -350,7 +350,7 @@ mod tests {
         let seen = Membership { members: [(node, member)].into(), ..Membership::default() };
         let reports =
             [(node, KnownReport { may_be_ahead: false, name, report, age: Duration::ZERO })].into();
-        snapshot_members_change("shop", &record, &seen, &reports).is_some() != was_holder
+        snapshot_members_change(&"shop".into(), &record, &seen, &reports).is_some() != was_holder
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use raptor_model::service::{PullPolicy, Runtime};
 use raptor_model::time::backoff;
-use raptor_model::{AppSpec, NodeId, Problem, Subject};
+use raptor_model::{AppSpec, NodeId, Problem, ServiceName, Subject};
 use raptor_planner::problems::apps::AppCondition;
 use raptor_planner::problems::cluster::ClusterCondition;
 use raptor_planner::services::AppView;
@@ -53,7 +53,7 @@ impl SpareImages {
     pub(crate) fn maintain_copies(
         spec: &AppSpec,
         view: &AppView,
-        nodes: &BTreeMap<String, BTreeSet<NodeId>>,
+        nodes: &BTreeMap<ServiceName, BTreeSet<NodeId>>,
         standbys: &BTreeSet<NodeId>,
         members: &MemberViews,
         link: &Arc<dyn MemberLink>,
@@ -133,7 +133,11 @@ impl SpareImages {
 
 /// Returns a warning if members cannot take over `service` for lack of an image for their
 /// architecture.
-fn architecture_warning(view: &AppView, members: &MemberViews, service: &str) -> Option<Problem> {
+fn architecture_warning(
+    view: &AppView,
+    members: &MemberViews,
+    service: &ServiceName,
+) -> Option<Problem> {
     let mut lacking = members_without_image(view, members, service);
     if lacking.is_empty() {
         return None;

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use raptor_model::timeouts::MEMBER_RESPONSE_TIMEOUT;
 use raptor_model::{
-    AppRecords, Attempt, AttemptFailure, Moment, NodeId, Purpose, Revision, Status,
+    AppName, AppRecords, Attempt, AttemptFailure, Moment, NodeId, Purpose, Revision, ServiceName,
+    Status,
 };
 use raptor_planner::services::member_report::TaskAction;
 use raptor_planner::services::plan::round::{
@@ -59,13 +60,13 @@ pub(crate) struct Term {
     pub(crate) known: KnownApps,
     serials: Serials,
     /// The failed deploy attempts that are not recorded in the document yet, keyed by app name.
-    pub(crate) failures: BTreeMap<String, DeployFailure>,
+    pub(crate) failures: BTreeMap<AppName, DeployFailure>,
     /// The last log lines of the task that made each app's last attempt fail, keyed by app name.
-    pub(crate) failure_logs: BTreeMap<String, Vec<String>>,
+    pub(crate) failure_logs: BTreeMap<AppName, Vec<String>>,
     /// The spare images of each app, keyed by app name.
-    pub(crate) prefetches: BTreeMap<String, SpareImagePlacement>,
+    pub(crate) prefetches: BTreeMap<AppName, SpareImagePlacement>,
     /// When the plan for each app last had steps, keyed by app name.
-    pub(crate) busy_at: BTreeMap<String, Moment>,
+    pub(crate) busy_at: BTreeMap<AppName, Moment>,
     pub(crate) progress: ProgressClocks,
     pub(crate) recoveries: RecoveryRateLimiter,
     pending_jobs: BTreeMap<ServiceSlot, PendingJob>,
@@ -101,7 +102,7 @@ pub(crate) struct DeployFailure {
 pub(crate) struct SpareImagePlacement {
     revision: Revision,
     members: BTreeSet<NodeId>,
-    nodes: BTreeMap<String, BTreeSet<NodeId>>,
+    nodes: BTreeMap<ServiceName, BTreeSet<NodeId>>,
     standbys: BTreeSet<NodeId>,
     pub(crate) spares: SpareImages,
 }
@@ -111,7 +112,7 @@ pub(crate) enum TermEvent {
     Member(NodeId, MemberEvent),
     /// The last log lines for the [`DeployFailure`] of the named app, or `None` if the task's
     /// member did not respond.
-    FailureLog(String, Option<Vec<String>>),
+    FailureLog(AppName, Option<Vec<String>>),
 }
 
 impl Term {
@@ -164,7 +165,7 @@ impl Term {
         seen: &Membership,
         reports: &KnownReports,
         arrivals: &DeployArrivals,
-    ) -> (BTreeMap<String, AppView>, MemberViews) {
+    ) -> (BTreeMap<AppName, AppView>, MemberViews) {
         let mut members = MemberViews::new();
         for (node, member) in &seen.members {
             let view = member.planner_view(reports.get(node).map(|known| &known.report));
@@ -183,7 +184,7 @@ impl Term {
     }
 
     /// Returns whether neither the members nor the tasks of `app` have changed for [`QUIET_TIME`].
-    fn is_quiet(&self, now: Moment, app: &str, seen: &Membership) -> bool {
+    fn is_quiet(&self, now: Moment, app: &AppName, seen: &Membership) -> bool {
         let changes = self.watches.arrivals().chain(self.busy_at.get(app).copied());
         changes.max().is_none_or(|at| now.since(at) >= QUIET_TIME)
             && seen.members.values().all(|member| member.status_for >= QUIET_TIME)
@@ -217,7 +218,7 @@ impl Term {
         now: Moment,
         seen: &Membership,
         reports: &'a KnownReports,
-    ) -> BTreeMap<&'a str, AppConditions<'a>> {
+    ) -> BTreeMap<&'a AppName, AppConditions<'a>> {
         let mut by_app = BTreeMap::new();
         for (name, app) in &self.known {
             let leases = reports
@@ -230,7 +231,7 @@ impl Term {
                 has_unrecorded_failure: self.failures.contains_key(name),
                 idle_time: self.progress.idle_time(now, name),
             };
-            by_app.insert(name.as_str(), conditions);
+            by_app.insert(name, conditions);
         }
         by_app
     }
@@ -321,7 +322,11 @@ impl Term {
 
     /// Translates a step of a plan into the member that must act and its order. Returns `None` if
     /// the step is no order for a member, or names an unknown app or an invalid task.
-    pub(crate) fn order_for_step(&self, app: &str, step: &Step) -> Option<(NodeId, TaskAction)> {
+    pub(crate) fn order_for_step(
+        &self,
+        app: &AppName,
+        step: &Step,
+    ) -> Option<(NodeId, TaskAction)> {
         match step {
             Step::Fetch { service, slot, revision, node } => {
                 let order = self.known.get(app)?.fetch_order(app, revision, service, *slot);
@@ -358,8 +363,8 @@ impl Term {
     /// can start at once.
     pub(crate) fn prefetch_spare_images(
         &mut self,
-        app: &str,
-        views: &BTreeMap<String, AppView>,
+        app: &AppName,
+        views: &BTreeMap<AppName, AppView>,
         members: &MemberViews,
         link: &Arc<dyn MemberLink>,
     ) {
@@ -390,7 +395,7 @@ impl Term {
             && !self.prefetches.get(app).is_some_and(is_same)
         {
             let members =
-                members_with_load(members, views.values().filter(|other| other.name != app));
+                members_with_load(members, views.values().filter(|other| other.name != *app));
             let spares =
                 SpareImages::maintain_copies(spec, view, &nodes, &standbys, &members, link);
             self.prefetches.insert(
@@ -404,7 +409,7 @@ impl Term {
 /// Reads the last log lines of the failed `task` from `node`, and sends them to the term.
 pub(crate) async fn read_failure_log(
     link: Arc<dyn MemberLink>,
-    app: String,
+    app: AppName,
     task: String,
     node: NodeId,
     events: mpsc::Sender<TermEvent>,

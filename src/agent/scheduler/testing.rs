@@ -16,9 +16,9 @@ use raptor_model::gateway::{
 };
 use raptor_model::identity::testing::key;
 use raptor_model::{
-    AppRecord, AppSpec, ClusterId, ClusterRecords, EventKind, FieldChange, Health, Labels, LogLine,
-    LogQuery, LogStream, MemberAttributes, NodeId, Role, SchedulingStamp, ServiceSpec, Status,
-    TaskExit, TaskId, TaskPhase, TaskSpec, TaskStatus, Timestamp,
+    AppName, AppRecord, AppSpec, ClusterId, ClusterRecords, EventKind, FieldChange, Health, Labels,
+    LogLine, LogQuery, LogStream, MemberAttributes, NodeId, Role, SchedulingStamp, ServiceName,
+    ServiceSpec, Status, TaskExit, TaskId, TaskPhase, TaskSpec, TaskStatus, Timestamp,
 };
 use raptor_planner::services::history_changes::HistoryChangeBuilder;
 use raptor_planner::services::member_report::MemberReport;
@@ -251,7 +251,7 @@ impl TaskRuntime for FakeRuntime {
         self.change(|state| {
             if let Some(task) = state.tasks.get_mut(id) {
                 task.phase = TaskPhase::Running;
-                state.started.push(id.service().to_owned());
+                state.started.push(id.service().to_string());
             }
         });
         Ok(())
@@ -317,7 +317,7 @@ impl TaskRuntime for FakeRuntime {
         self.enter(Call::Network).await.map(|()| None)
     }
 
-    async fn remove_networks(&self, _cluster: ClusterId, _app: &str) -> Result<(), TaskError> {
+    async fn remove_networks(&self, _cluster: ClusterId, _app: &AppName) -> Result<(), TaskError> {
         self.enter(Call::Network).await
     }
 }
@@ -595,9 +595,9 @@ impl Cluster {
     /// Makes a member the owner of the volume `shop_data`.
     pub(crate) async fn give_volume_to(&self, index: usize) {
         let record = ClusterRecords::from(lock(&self.document).clone())
-            .deployed_app("shop")
+            .deployed_app(&"shop".into())
             .unwrap_or_default();
-        let history = HistoryChangeBuilder { app: "shop", record: &record };
+        let history = HistoryChangeBuilder { app: &"shop".into(), record: &record };
         let changes =
             Vec::from_iter(history.set_owner(&"shop_data".into(), self.members[index].id));
         self.write_if_current(
@@ -624,11 +624,15 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn deploy(&self, app: &str, service: ServiceSpec) {
-        self.deploy_services(app, [("main".to_owned(), service)].into());
+    pub(crate) fn deploy(&self, app: &AppName, service: ServiceSpec) {
+        self.deploy_services(app, [("main".into(), service)].into());
     }
 
-    pub(crate) fn deploy_services(&self, app: &str, services: BTreeMap<String, ServiceSpec>) {
+    pub(crate) fn deploy_services(
+        &self,
+        app: &AppName,
+        services: BTreeMap<ServiceName, ServiceSpec>,
+    ) {
         self.deploy_spec(&AppSpec { name: app.to_owned(), services, ..AppSpec::default() });
     }
 
@@ -640,15 +644,15 @@ impl Cluster {
         });
     }
 
-    pub(crate) fn remove(&self, app: &str) {
-        self.edit(|apps| drop(apps.as_object_mut().unwrap().remove(app)));
+    pub(crate) fn remove(&self, app: &AppName) {
+        self.edit(|apps| drop(apps.as_object_mut().unwrap().remove(app.as_str())));
     }
 
-    pub(crate) fn record(&self, app: &str) -> Arc<AppRecord> {
+    pub(crate) fn record(&self, app: &AppName) -> Arc<AppRecord> {
         ClusterRecords::from(lock(&self.document).clone()).deployed_apps()[app].clone()
     }
 
-    pub(crate) fn is_deployed(&self, app: &str) -> bool {
+    pub(crate) fn is_deployed(&self, app: &AppName) -> bool {
         let record = self.record(app);
         record.last_good.as_ref() == Some(record.intent.desired.revision())
     }
@@ -694,8 +698,8 @@ impl MemberLink for Cluster {
         Ok(seen)
     }
 
-    fn record(&self, kind: EventKind, app: &str, _: String, _: Option<String>) {
-        self.events.lock().unwrap().push((kind, app.to_owned()));
+    fn record(&self, kind: EventKind, app: &AppName, _: String, _: Option<String>) {
+        self.events.lock().unwrap().push((kind, app.to_string()));
     }
 
     async fn pull(&self, _node: NodeId) -> Result<(), AgentError> {

@@ -55,10 +55,10 @@ fn process(word: &str) -> ServiceSpec {
 /// Starts a cluster of one member, and deploys `service` as the app `shop`, which is then ready.
 async fn running(service: ServiceSpec) -> Arc<Cluster> {
     let cluster = Cluster::start(1).await;
-    cluster.deploy("shop", service);
+    cluster.deploy(&"shop".into(), service);
     pass(1).await;
     assert_eq!(cluster.members[0].states(), ["shop.main.1.1 ready"]);
-    assert!(cluster.is_deployed("shop"));
+    assert!(cluster.is_deployed(&"shop".into()));
     cluster
 }
 
@@ -72,10 +72,10 @@ async fn task_that_is_replaced_during_its_start_never_runs_beside_its_successor(
         let cluster = running(db("one")).await;
         let member = &cluster.members[0];
         member.docker.hang(&[slow]);
-        cluster.deploy("shop", db("slow"));
+        cluster.deploy(&"shop".into(), db("slow"));
         pass(8).await;
         assert_eq!(member.states(), ["shop.main.1.2 starting"], "{slow:?}");
-        cluster.deploy("shop", db("three"));
+        cluster.deploy(&"shop".into(), db("three"));
         pass(20).await;
         // What the engine has begun is reported until it is undone.
         assert_eq!(member.states(), ["shop.main.1.2 stopping"], "{slow:?}");
@@ -83,17 +83,17 @@ async fn task_that_is_replaced_during_its_start_never_runs_beside_its_successor(
         pass(5).await;
         assert_eq!(member.docker.started(), started, "{slow:?}");
         assert_eq!((member.docker.most_running(), member.docker.tasks().len()), (1, 1), "{slow:?}");
-        assert!(cluster.is_deployed("shop"), "{slow:?}");
+        assert!(cluster.is_deployed(&"shop".into()), "{slow:?}");
     }
 }
 
 /// Deploys the app `shop` with one job, and triggers a run of that job.
 fn deploy_job(cluster: &Cluster, word: &str, triggered_at_ms: u64) {
-    cluster.deploy("shop", ServiceSpec { ports: Vec::new(), ..web(word) });
+    cluster.deploy(&"shop".into(), ServiceSpec { ports: Vec::new(), ..web(word) });
 
     let trigger = JobTrigger {
         at: Timestamp::from_millis(triggered_at_ms),
-        revision: cluster.record("shop").intent.desired.revision().clone(),
+        revision: cluster.record(&"shop".into()).intent.desired.revision().clone(),
         is_scheduled: false,
         follows_miss: false,
     };
@@ -125,7 +125,7 @@ async fn later_deploy_cancels_a_job_only_if_its_program_cannot_have_begun() {
         pass(5).await;
 
         assert_eq!(docker.started(), [running], "{slow:?}");
-        assert_eq!(cluster.record("shop").job_runs["main"]["1"].state, JobState::Running);
+        assert_eq!(cluster.record(&"shop".into()).job_runs["main"]["1"].state, JobState::Running);
     }
 }
 
@@ -134,15 +134,15 @@ async fn stop_rollback_and_removal_during_a_start_leave_nothing() {
     type TakeBack = fn(&Cluster);
     let ways: [(TakeBack, &[&str]); 3] = [
         (|cluster| cluster.edit(|apps| apps["shop"]["stopped"]["main"] = true.into()), &[]),
-        (|cluster| cluster.deploy("shop", web("one")), &["shop.main.1.1"]),
-        (|cluster| cluster.remove("shop"), &[]),
+        (|cluster| cluster.deploy(&"shop".into(), web("one")), &["shop.main.1.1"]),
+        (|cluster| cluster.remove(&"shop".into()), &[]),
     ];
     for (take_back, left) in ways {
         for slow in [Call::Fetch, Call::Create] {
             let cluster = running(web("one")).await;
             let member = &cluster.members[0];
             member.docker.hang(&[slow]);
-            cluster.deploy("shop", web("slow"));
+            cluster.deploy(&"shop".into(), web("slow"));
             pass(5).await;
             take_back(&cluster);
             pass(5).await;
@@ -162,7 +162,7 @@ async fn networks_go_with_an_app_that_has_no_task() {
     cluster.edit(|apps| apps["shop"]["stopped"]["main"] = true.into());
     pass(30).await;
     assert_eq!((docker.tasks().len(), docker.count(Call::Network)), (0, 0));
-    cluster.remove("shop");
+    cluster.remove(&"shop".into());
     pass(1).await;
     assert_eq!(docker.count(Call::Network), 1);
 }
@@ -172,7 +172,7 @@ async fn removed_app_is_reported_until_its_networks_are_gone() {
     let cluster = running(web("one")).await;
     let member = &cluster.members[0];
     member.docker.hang(&[Call::Network]);
-    cluster.remove("shop");
+    cluster.remove(&"shop".into());
     pass(5).await;
     assert_eq!(member.docker.tasks(), NONE);
     assert_eq!(member.states(), ["shop.main.1.1 stopping"]);
@@ -186,15 +186,15 @@ async fn order_whose_coordinator_has_given_up_is_not_carried_out() {
     let cluster = Cluster::start(1).await;
     let member = &cluster.members[0];
     member.ignores_orders.store(true, Ordering::Relaxed);
-    cluster.deploy("shop", web("one"));
+    cluster.deploy(&"shop".into(), web("one"));
     pass(6).await;
     let apps = member.apps();
-    let revision = cluster.record("shop").intent.desired.revision().clone();
+    let revision = cluster.record(&"shop".into()).intent.desired.revision().clone();
     let fingerprint = member.scheduler().views.borrow().0["shop"].revisions[&revision]["main"]
         .fingerprint
         .clone();
-    let app = "shop".to_owned();
-    let service = "main".to_owned();
+    let app = "shop".into();
+    let service = "main".into();
     let actions =
         vec![TaskAction::Start { app, service, slot: 1, last_serial: 0, revision, fingerprint }];
     let late = Orders {
@@ -219,16 +219,16 @@ async fn hanging_engine_holds_up_neither_processes_nor_the_gateway() {
     let member = &cluster.members[0];
     member.docker.hang(&Call::ALL);
     // Each of these waits for the engine: a listing, a stop and a start.
-    cluster.deploy("shop", ServiceSpec { replicas: Replicas::Count(0), ..db("two") });
-    cluster.deploy("blog", web("one"));
+    cluster.deploy(&"shop".into(), ServiceSpec { replicas: Replicas::Count(0), ..db("two") });
+    cluster.deploy(&"blog".into(), web("one"));
     pass(2).await;
     for word in ["one", "two"] {
-        cluster.deploy("tool", process(word));
+        cluster.deploy(&"tool".into(), process(word));
         pass(3).await;
-        assert!(cluster.is_deployed("tool"), "{word}");
+        assert!(cluster.is_deployed(&"tool".into()), "{word}");
     }
     assert_eq!(member.gateway.ready(), ["tool.main.1.2".to_owned()].into());
-    let mut log = member.apps().logs("tool", &LogsRequest::default());
+    let mut log = member.apps().logs(&"tool".into(), &LogsRequest::default());
     member.view.update(|view| view.dead_members = [key(9).node_id()].into());
     pass(1).await;
     assert!(matches!(log.try_recv(), Ok(LogEvent::Line(_))));
@@ -242,14 +242,14 @@ async fn hanging_engine_holds_up_neither_processes_nor_the_gateway() {
     );
     member.docker.hang(&[]);
     pass(5).await;
-    assert!(cluster.is_deployed("shop") && cluster.is_deployed("blog"));
+    assert!(cluster.is_deployed(&"shop".into()) && cluster.is_deployed(&"blog".into()));
 }
 
 #[tokio::test(start_paused = true)]
 async fn engine_that_hangs_or_fails_is_named_and_a_slow_one_is_not() {
     let cluster = running(db("one")).await;
     let member = &cluster.members[0];
-    cluster.deploy("tool", process("one"));
+    cluster.deploy(&"tool".into(), process("one"));
     let problems = |app: &str| -> Vec<String> {
         let reports = member.scheduler().reports.borrow().clone().unwrap();
         reports.by_app[app].services[0].engine_problems.iter().map(ToString::to_string).collect()
@@ -267,7 +267,7 @@ async fn engine_that_hangs_or_fails_is_named_and_a_slow_one_is_not() {
     assert_eq!(problems("shop"), NONE);
 
     member.docker.set_down(true);
-    cluster.remove("shop");
+    cluster.remove(&"shop".into());
     pass(6).await;
     assert!(problems("shop")[0].contains("start the Docker engine"), "{:?}", problems("shop"));
 }
@@ -275,8 +275,8 @@ async fn engine_that_hangs_or_fails_is_named_and_a_slow_one_is_not() {
 #[tokio::test(start_paused = true)]
 async fn engine_of_an_idle_member_is_a_warning_for_apps_with_containers() {
     let cluster = Cluster::start(2).await;
-    cluster.deploy("shop", db("one"));
-    cluster.deploy("tool", process("one"));
+    cluster.deploy(&"shop".into(), db("one"));
+    cluster.deploy(&"tool".into(), process("one"));
     pass(1).await;
     let warnings = |app: &str| -> Vec<String> {
         let reports = cluster.members[0].scheduler().reports.borrow().clone().unwrap();
@@ -308,7 +308,7 @@ async fn tasks_of_a_runtime_that_fails_are_not_gone() {
     pass(65).await;
     assert_eq!(member.states(), ["shop.main.1.1 unknown"]);
     assert!(!member.apps().own.borrow().has_docker);
-    cluster.remove("shop");
+    cluster.remove(&"shop".into());
     pass(65).await;
     assert_eq!(member.states(), ["shop.main.1.1 stopping"]);
     member.docker.set_down(false);
@@ -324,7 +324,7 @@ async fn next_agent_adopts_tasks_also_while_the_engine_hangs() {
         let member = &cluster.members[0];
         member.docker.hang(hanging);
         cluster.start_agent(0);
-        cluster.deploy("tool", process("one"));
+        cluster.deploy(&"tool".into(), process("one"));
         pass(8).await;
         assert_eq!(member.states(), ["shop.main.1.1 ready", "tool.main.1.1 ready"]);
         assert!(member.gateway.ready().contains("shop.main.1.1"));
@@ -350,7 +350,7 @@ async fn no_container_starts_before_the_engine_has_listed_its_containers() {
     assert_eq!(member.docker.started(), ["one"]);
     assert_eq!(member.states(), ["shop.main.1.1 ready"]);
     // The container has a runner again, which stops it before its successor starts.
-    cluster.deploy("shop", db("two"));
+    cluster.deploy(&"shop".into(), db("two"));
     pass(10).await;
     assert_eq!(member.docker.tasks(), ["shop.main.1.2"]);
     assert_eq!(member.docker.most_running(), 1);
@@ -361,10 +361,10 @@ async fn task_whose_start_was_not_confirmed_can_be_replaced() {
     let cluster = running(db("one")).await;
     let member = &cluster.members[0];
     for word in ["unconfirmed", "three"] {
-        cluster.deploy("shop", db(word));
+        cluster.deploy(&"shop".into(), db(word));
         pass(20).await;
     }
-    assert!(cluster.is_deployed("shop"));
+    assert!(cluster.is_deployed(&"shop".into()));
     assert_eq!(member.docker.started().last().unwrap(), "three");
     assert_eq!((member.docker.most_running(), member.docker.tasks().len()), (1, 1));
 }
@@ -372,16 +372,16 @@ async fn task_whose_start_was_not_confirmed_can_be_replaced() {
 #[tokio::test(start_paused = true)]
 async fn update_fails_in_time_although_the_engine_has_died() {
     let cluster = Cluster::start(2).await;
-    cluster.deploy("shop", db("one"));
+    cluster.deploy(&"shop".into(), db("one"));
     pass(1).await;
     let owner = cluster.members.iter().find(|member| !member.states().is_empty()).unwrap();
     let mut checked = db("deaf");
     checked.healthcheck.test = HealthTest::Shell("false".to_owned());
-    cluster.deploy("shop", checked);
+    cluster.deploy(&"shop".into(), checked);
     pass(10).await;
     owner.docker.set_down(true);
     pass(100).await;
-    assert_eq!(cluster.record("shop").failed.len(), 1);
+    assert_eq!(cluster.record(&"shop".into()).failed.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -392,8 +392,8 @@ async fn spare_starts_while_a_member_is_suspected_and_stops_if_the_member_respon
         let member = &cluster.members[suspect];
         let other = &cluster.members[1 - suspect];
         other.is_disk_full.store(true, Ordering::Relaxed);
-        cluster.deploy("shop", web("one"));
-        cluster.deploy("data", db("one"));
+        cluster.deploy(&"shop".into(), web("one"));
+        cluster.deploy(&"data".into(), db("one"));
         pass(5).await;
         let before = member.states();
         assert_eq!(before, ["data.main.1.1 ready", "shop.main.1.1 ready"]);
@@ -407,21 +407,21 @@ async fn spare_starts_while_a_member_is_suspected_and_stops_if_the_member_respon
         pass(1).await;
         assert_eq!(other.docker.started(), ["one"], "{suspect}");
         assert!(other.states()[0].starts_with("shop."), "{:?}", other.states());
-        assert_eq!(cluster.record("shop").observed.nodes["main"], [other.id].into());
-        assert_eq!(cluster.record("data").observed.nodes["main"], [member.id].into());
+        assert_eq!(cluster.record(&"shop".into()).observed.nodes["main"], [other.id].into());
+        assert_eq!(cluster.record(&"data".into()).observed.nodes["main"], [member.id].into());
         silence(false);
         pass(10).await;
         assert_eq!((member.states(), other.docker.tasks().len()), (before, 0), "{suspect}");
-        assert_eq!(cluster.record("shop").observed.nodes["main"], [member.id].into());
+        assert_eq!(cluster.record(&"shop".into()).observed.nodes["main"], [member.id].into());
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn journal_says_once_that_a_deploy_failed_or_was_rolled_back() {
     let cluster = running(db("one")).await;
-    cluster.deploy("shop", db("crash"));
+    cluster.deploy(&"shop".into(), db("crash"));
     pass(200).await;
-    cluster.deploy("new", web("deaf"));
+    cluster.deploy(&"new".into(), web("deaf"));
     pass(200).await;
     let expected = [(EventKind::Rollback, "shop".into()), (EventKind::Deploy, "new".into())];
     assert_eq!(*cluster.events.lock().unwrap(), expected);
@@ -432,7 +432,7 @@ async fn container_that_a_dead_agent_did_not_start_is_replaced() {
     let cluster = Cluster::start(1).await;
     let member = &cluster.members[0];
     member.docker.hang(&[Call::Create]);
-    cluster.deploy("shop", db("one"));
+    cluster.deploy(&"shop".into(), db("one"));
     pass(1).await;
     cluster.kill_agent(0);
     pass(1).await;
@@ -451,13 +451,13 @@ async fn listing_from_before_a_start_does_not_make_the_task_gone() {
     member.docker.hang(&[Call::List]);
     member.docker.change_tasks(|_| {});
     pass(1).await;
-    cluster.deploy("shop", db("one"));
+    cluster.deploy(&"shop".into(), db("one"));
     // This is longer than a task may take to become ready.
     pass(95).await;
     member.docker.hang(&[]);
     pass(5).await;
     assert_eq!(member.docker.started(), ["one"]);
-    assert!(cluster.is_deployed("shop"));
+    assert!(cluster.is_deployed(&"shop".into()));
 }
 
 #[tokio::test(start_paused = true)]
@@ -465,14 +465,14 @@ async fn only_the_time_of_the_task_itself_counts_against_it() {
     let cluster = running(web("one")).await;
     let member = &cluster.members[0];
     member.docker.hang(&[Call::Start]);
-    cluster.deploy("shop", web("deaf"));
+    cluster.deploy(&"shop".into(), web("deaf"));
     pass(95).await;
     member.docker.hang(&[]);
     pass(85).await;
-    assert_eq!(cluster.record("shop").failed.len(), 0);
+    assert_eq!(cluster.record(&"shop".into()).failed.len(), 0);
     pass(10).await;
     let reasons: Vec<String> =
-        cluster.record("shop").failed.values().map(ToString::to_string).collect();
+        cluster.record(&"shop".into()).failed.values().map(ToString::to_string).collect();
     assert_eq!(reasons, ["main: its health check or port 80 is not responding, after 90 s"]);
     assert_eq!(member.states(), ["shop.main.1.1 ready"]);
 }
@@ -483,7 +483,7 @@ async fn runtime_is_listed_for_events_and_not_all_the_time() {
     let member = &cluster.members[0];
     pass(60).await;
     member.docker.hang(&[Call::Fetch]);
-    cluster.deploy("shop", web("two"));
+    cluster.deploy(&"shop".into(), web("two"));
     let before = member.docker.count(Call::List);
     pass(65).await;
     assert!(member.docker.count(Call::List) - before <= 2);
@@ -501,7 +501,7 @@ async fn open_connections_do_not_hold_up_a_successor_that_waits() {
         let cluster = running(service("one")).await;
         let member = &cluster.members[0];
         member.gateway.connections.store(1, Ordering::Relaxed);
-        cluster.deploy("shop", service("two"));
+        cluster.deploy(&"shop".into(), service("two"));
         pass(5).await;
         assert_eq!(
             member.states()[0],
@@ -518,7 +518,7 @@ async fn task_is_ready_only_when_the_gateway_leads_to_it() {
     let cluster = running(process("one")).await;
     let member = &cluster.members[0];
     member.gateway.hangs.send_replace(true);
-    cluster.deploy("shop", process("two"));
+    cluster.deploy(&"shop".into(), process("two"));
     pass(10).await;
     assert_eq!(member.process.started(), ["one", "two"]);
     assert_eq!(member.states(), ["shop.main.1.1 ready", "shop.main.1.2 starting"]);
@@ -532,25 +532,25 @@ async fn deploy_ends_only_when_the_gateway_knows_that_the_old_task_drains() {
     let cluster = running(process("one")).await;
     let member = &cluster.members[0];
     member.gateway.open.store(1, Ordering::Relaxed);
-    cluster.deploy("shop", process("two"));
+    cluster.deploy(&"shop".into(), process("two"));
     pass(1).await;
     member.gateway.hangs.send_replace(true);
     pass(4).await;
     assert_eq!(member.states(), ["shop.main.1.1 draining", "shop.main.1.2 ready"]);
-    assert!(!cluster.is_deployed("shop"));
+    assert!(!cluster.is_deployed(&"shop".into()));
     member.gateway.hangs.send_replace(false);
     pass(1).await;
-    assert!(cluster.is_deployed("shop"));
+    assert!(cluster.is_deployed(&"shop".into()));
 }
 
 #[tokio::test(start_paused = true)]
 async fn failed_update_is_rolled_back_with_its_last_lines() {
     let cluster = running(db("one")).await;
     let member = &cluster.members[0];
-    cluster.deploy("shop", db("crash"));
+    cluster.deploy(&"shop".into(), db("crash"));
     pass(2).await;
     assert_eq!(
-        cluster.record("shop").failed.values().map(ToString::to_string).collect::<Vec<_>>(),
+        cluster.record(&"shop".into()).failed.values().map(ToString::to_string).collect::<Vec<_>>(),
         ["main: exited 3"]
     );
     assert_eq!(
@@ -564,13 +564,13 @@ async fn failed_update_is_rolled_back_with_its_last_lines() {
 async fn coordinator_does_not_wait_for_the_log_of_a_failed_task() {
     let cluster = Cluster::start(1).await;
     cluster.members[0].docker.hang(&[Call::Logs]);
-    cluster.deploy("shop", web("crash"));
+    cluster.deploy(&"shop".into(), web("crash"));
     pass(1).await;
-    cluster.deploy("tool", process("one"));
+    cluster.deploy(&"tool".into(), process("one"));
     pass(1).await;
-    assert!(cluster.is_deployed("tool"));
+    assert!(cluster.is_deployed(&"tool".into()));
     pass(2).await;
-    assert_eq!(cluster.record("shop").failed.len(), 1);
+    assert_eq!(cluster.record(&"shop".into()).failed.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -581,9 +581,9 @@ async fn deploy_waits_for_the_first_report_of_a_slow_member_but_not_for_ever() {
         slow.withholds_reports.store(true, Ordering::Relaxed);
         let mut service = web("one");
         service.placement.members.insert("m1".to_owned());
-        cluster.deploy("shop", service);
+        cluster.deploy(&"shop".into(), service);
         pass(delay).await;
-        assert_eq!(!cluster.record("shop").failed.is_empty(), fails, "after {delay} s");
+        assert_eq!(!cluster.record(&"shop".into()).failed.is_empty(), fails, "after {delay} s");
         slow.withholds_reports.store(false, Ordering::Relaxed);
         pass(3).await;
         assert_eq!(slow.states(), ["shop.main.1.1 ready"]);
@@ -596,10 +596,10 @@ async fn next_coordinator_reports_the_last_app_until_its_tasks_have_ended() {
     let second = &cluster.members[1];
     let mut service = web("one");
     service.placement.members.insert("m1".to_owned());
-    cluster.deploy("shop", service);
+    cluster.deploy(&"shop".into(), service);
     pass(1).await;
     second.docker.hang(&[Call::Stop]);
-    cluster.remove("shop");
+    cluster.remove(&"shop".into());
     pass(1).await;
     cluster.kill_agent(0);
     let reported =
@@ -614,15 +614,15 @@ async fn next_coordinator_reports_the_last_app_until_its_tasks_have_ended() {
 #[tokio::test(start_paused = true)]
 async fn update_is_accepted_only_when_the_engine_has_shown_that_its_task_stays_ready() {
     let cluster = running(web("one")).await;
-    cluster.deploy("shop", web("two"));
+    cluster.deploy(&"shop".into(), web("two"));
     pass(1).await;
     cluster.members[0].docker.hang(&[Call::List]);
     pass(20).await;
-    assert!(!cluster.is_deployed("shop"));
+    assert!(!cluster.is_deployed(&"shop".into()));
     assert_eq!(cluster.members[0].states(), ["shop.main.1.1 ready", "shop.main.1.2 ready"]);
     cluster.members[0].docker.hang(&[]);
     pass(5).await;
-    assert!(cluster.is_deployed("shop"));
+    assert!(cluster.is_deployed(&"shop".into()));
 }
 
 #[tokio::test(start_paused = true)]
@@ -632,13 +632,13 @@ async fn next_coordinator_moves_what_has_no_data_and_the_last_one_leaves_no_work
     // Only the first member can run containers.
     second.docker.set_down(true);
     pass(1).await;
-    cluster.deploy("blog", web("one"));
-    cluster.deploy("shop", db("one"));
+    cluster.deploy(&"blog".into(), web("one"));
+    cluster.deploy(&"shop".into(), db("one"));
     pass(1).await;
     assert_eq!(first.states(), ["blog.main.1.1 ready", "shop.main.1.1 ready"]);
     second.docker.set_down(false);
     pass(1).await;
-    cluster.deploy("blog", web("two"));
+    cluster.deploy(&"blog".into(), web("two"));
     pass(5).await;
     assert_eq!(cluster.prefetches.receiver_count(), 2);
     cluster.kill_agent(0);
@@ -685,17 +685,17 @@ async fn all_members_lead_each_slot_to_the_same_task_and_balance_restarts_none()
         ("two", Some(HashKey::Client), slots(2)),
         ("two", None, BTreeSet::new()),
     ] {
-        cluster.deploy("shop", cache(word, Replicas::Count(3), key.clone()));
+        cluster.deploy(&"shop".into(), cache(word, Replicas::Count(3), key.clone()));
         pass(20).await;
         assert_eq!((replicas(&cluster, 0), replicas(&cluster, 1)), (expected.clone(), expected));
-        assert_eq!(cluster.record("shop").observed.slots.is_empty(), key.is_none());
+        assert_eq!(cluster.record(&"shop".into()).observed.slots.is_empty(), key.is_none());
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn keys_of_a_global_service_belong_to_its_members() {
     let cluster = Cluster::start(2).await;
-    cluster.deploy("shop", cache("one", Replicas::Global, Some(HashKey::Path)));
+    cluster.deploy(&"shop".into(), cache("one", Replicas::Global, Some(HashKey::Path)));
     pass(20).await;
     assert_eq!(replicas(&cluster, 0), replicas(&cluster, 1));
     let names: BTreeSet<_> = replicas(&cluster, 0).into_iter().map(|(name, _)| name).collect();
@@ -705,7 +705,7 @@ async fn keys_of_a_global_service_belong_to_its_members() {
 #[tokio::test(start_paused = true)]
 async fn move_ends_without_its_command_and_pins_no_later_replica() {
     let cluster = Cluster::start(2).await;
-    cluster.deploy("shop", web("one"));
+    cluster.deploy(&"shop".into(), web("one"));
     pass(5).await;
     let destination = cluster.members.iter().find(|member| member.states().is_empty()).unwrap();
 
@@ -714,12 +714,12 @@ async fn move_ends_without_its_command_and_pins_no_later_replica() {
         apps["shop"]["moved"]["main"] = json!(destination.id);
     });
     pass(10).await;
-    assert_eq!(cluster.record("shop").observed.nodes["main"], [destination.id].into());
-    assert!(cluster.record("shop").intent.moves.is_empty());
+    assert_eq!(cluster.record(&"shop".into()).observed.nodes["main"], [destination.id].into());
+    assert!(cluster.record(&"shop".into()).intent.moves.is_empty());
 
     cluster.edit(|apps| apps["shop"]["scale"]["main"] = json!(2));
     pass(10).await;
-    assert_eq!(cluster.record("shop").observed.nodes["main"].len(), 2);
+    assert_eq!(cluster.record(&"shop".into()).observed.nodes["main"].len(), 2);
 }
 
 #[tokio::test(start_paused = true)]

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::{AppRecord, AppRecords, ClusterId, FieldChange, NodeId, TaskId};
+use raptor_model::{AppName, AppRecord, AppRecords, ClusterId, FieldChange, NodeId, TaskId};
 use raptor_planner::app_fields::ObservedFields;
 use raptor_planner::services::desired::owning_service;
 use raptor_planner::services::member_report::{MemberReport, MemberTask};
@@ -84,7 +84,7 @@ fn keep_own_volumes(cluster: ClusterId, record: &AppRecord, task: &mut MemberTas
 /// An unreachable worker keeps its slots, because its tasks may still be running. So does a worker
 /// that may be ahead of its report.
 pub(super) fn worker_slot_changes(
-    app: &str,
+    app: &AppName,
     record: &AppRecord,
     steps: &[Step],
     grants: &Grants,
@@ -99,7 +99,7 @@ pub(super) fn worker_slot_changes(
         ids.filter(|id| id.app() == app).map(|id| (*node, id.service(), id.slot()))
     });
     let started = steps.iter().filter_map(|step| match step {
-        Step::Start { node, service, slot, .. } => Some((*node, service.as_str(), *slot)),
+        Step::Start { node, service, slot, .. } => Some((*node, service, *slot)),
         _ => None,
     });
     for (node, service, slot) in

@@ -23,8 +23,8 @@ use raptor_api::{AgentError, CommandRequest, LogRecord, LogsRequest, PlanRequest
 use raptor_model::snapshot::VolumeProtectionStatus;
 use raptor_model::timeouts::MEMBER_RESPONSE_TIMEOUT;
 use raptor_model::{
-    AppRecord, AppRecords, Attempt, Member, Name, NodeId, Problem, ServiceSpec, Status, Subject,
-    SubjectKind,
+    AppName, AppRecord, AppRecords, Attempt, Member, Name, NodeId, Problem, ServiceName,
+    ServiceSpec, Status, Subject, SubjectKind,
 };
 use raptor_planner::problems::apps::AppCondition;
 use raptor_planner::problems::volumes::VolumeCondition;
@@ -148,7 +148,7 @@ async fn watch(
     request: WatchApps,
 ) -> Result<VersionedApps<Vec<AppStatus>>, AgentError> {
     let deadline = Instant::now() + LONG_POLL_DURATION;
-    let app = request.app.as_deref();
+    let app = request.app.as_ref();
     let mut reports_version = None;
     let mut may_wait_for_log = true;
     loop {
@@ -183,7 +183,7 @@ async fn watch(
 }
 
 /// Returns the entry of `app`, or all entries if `app` is `None`.
-fn select<T: Clone>(by_app: &BTreeMap<String, T>, app: Option<&str>) -> BTreeMap<String, T> {
+fn select<T: Clone>(by_app: &BTreeMap<AppName, T>, app: Option<&AppName>) -> BTreeMap<AppName, T> {
     let selected = by_app.iter().filter(|(name, _)| app.is_none_or(|app| app == *name));
     selected.map(|(name, value)| (name.clone(), value.clone())).collect()
 }
@@ -247,7 +247,7 @@ async fn reports(
     let deadline = Instant::now() + HOLD_TIME;
     let mut changes = agent.scheduler().reports.subscribe();
     loop {
-        let mut reports = VersionedApps::new(own_reports(&agent, request.app.as_deref())?);
+        let mut reports = VersionedApps::new(own_reports(&agent, request.app.as_ref())?);
         if request.after.as_ref() != Some(&reports.version) {
             return Ok(reports);
         }
@@ -264,7 +264,7 @@ async fn reports(
 
 /// Returns the report of `app` from this member's own coordinator, or all reports if `app` is
 /// `None`.
-fn own_reports(agent: &AgentContext, app: Option<&str>) -> Result<AppReports, AgentError> {
+fn own_reports(agent: &AgentContext, app: Option<&AppName>) -> Result<AppReports, AgentError> {
     let reports = agent.scheduler().reports.borrow().clone();
     let view = agent.cluster().view().current();
     let has_no_apps = view.has_document && view.document.apps.is_empty();
@@ -306,7 +306,10 @@ async fn all_reports(
 
 /// Returns the coordinator's report of `app`, or `None` if there is no such app. Fails if the
 /// report is outdated.
-async fn current_report(agent: &AgentContext, app: &str) -> Result<Option<AppReport>, AgentError> {
+async fn current_report(
+    agent: &AgentContext,
+    app: &AppName,
+) -> Result<Option<AppReport>, AgentError> {
     let request = GetAppReports { app: Some(app.to_owned()), ..GetAppReports::default() };
     let mut reports = all_reports(agent, request).await?.apps;
     check_reports_current(&reports)?;
@@ -415,7 +418,7 @@ fn nodes(report: &AppReport) -> Vec<Name> {
 /// Builds the status of one app. `known` holds the coordinator's reports, or is `None` if it is
 /// unreachable.
 fn status(
-    app: &str,
+    app: &AppName,
     record: &AppRecord,
     known: Option<&AppReports>,
     deploy_age: Duration,
@@ -482,7 +485,7 @@ fn status(
 /// Returns a problem if a deploy that reached this member `age` ago should have reached the
 /// coordinator, but has not.
 fn unattended_deploy_problem(
-    app: &str,
+    app: &AppName,
     record: &AppRecord,
     report: &AppReport,
     age: Duration,
@@ -500,7 +503,7 @@ fn unattended_deploy_problem(
 /// Returns placeholder reports for the services of an app whose state is unknown.
 fn services_in_unknown_state(record: &AppRecord) -> Vec<ServiceReport> {
     let spec = record.spec(record.intent.desired.revision()).map(with_pre_start_jobs);
-    let service = |(name, spec): (String, ServiceSpec)| ServiceReport {
+    let service = |(name, spec): (ServiceName, ServiceSpec)| ServiceReport {
         service: name,
         counts: None,
         kind: ServiceKind::of(&spec),
@@ -522,7 +525,7 @@ fn services_in_unknown_state(record: &AppRecord) -> Vec<ServiceReport> {
 
 /// Returns the status of an app that is no longer in the document, but still has a `report` among
 /// `reports`.
-fn removal_status(app: &str, report: &AppReport, reports: &AppReports) -> AppStatus {
+fn removal_status(app: &AppName, report: &AppReport, reports: &AppReports) -> AppStatus {
     let mut status = AppStatus {
         app: app.to_owned(),
         nodes: nodes(report),
@@ -582,7 +585,7 @@ async fn command(agent: AgentContext, request: CommandRequest) -> Result<TaskCom
     let tasks = report.iter().flat_map(|report| &report.services);
     let tasks = tasks.flat_map(|service| &service.tasks);
     let is_target = |task: &&TaskReport| {
-        task.id.service() == request.target || task.id.to_string() == request.target
+        task.id.service() == request.target.as_str() || task.id.to_string() == request.target
     };
     let mut tasks: Vec<&TaskReport> = tasks.filter(is_target).collect();
     tasks.sort_by_key(|task| task.state != TaskStateSummary::Ready);
@@ -615,7 +618,8 @@ async fn logs(
     let app = &query.app;
     let unknown = || AgentError::NotFound(format!("there is no app {app:?}"));
     let report = current_report(&agent, app).await?.ok_or_else(unknown)?;
-    let is_known = |name: &&String| report.services.iter().any(|known| known.service == **name);
+    let is_known =
+        |name: &&ServiceName| report.services.iter().any(|known| known.service == **name);
     if let Some(service) = query.service.as_ref().filter(|name| !is_known(name)) {
         return Err(AgentError::NotFound(format!("{app} has no service {service:?}")));
     }
@@ -685,7 +689,7 @@ mod tests {
                 ..AppRecord::default()
             };
             let report = AppReport { attempt: planned.into(), ..AppReport::default() };
-            unattended_deploy_problem("shop", &record, &report, age).is_some()
+            unattended_deploy_problem(&"shop".into(), &record, &report, age).is_some()
         };
         let long_ago = 2 * DEPLOY_ARRIVAL_TIMEOUT;
         let found = ["", "a", "b", "newer"].map(|planned| is_unattended(long_ago, planned));
@@ -742,18 +746,18 @@ mod tests {
         let silent_member = raptor_planner::problems::members::MemberCondition::TasksUnreported
             .on(&"web".parse().unwrap());
         let reports = AppReports {
-            by_app: [("shop".to_owned(), report.clone())].into(),
+            by_app: [("shop".into(), report.clone())].into(),
             is_outdated: true,
             wait_problems: vec![silent_member],
         };
 
         // The second app was deployed during the wait, so it has no report.
         for app in ["shop", "blog"] {
-            let status = status(app, &AppRecord::default(), Some(&reports), Duration::ZERO);
+            let status = status(&app.into(), &AppRecord::default(), Some(&reports), Duration::ZERO);
             assert!(!status.has_known_tasks());
             assert_eq!(status.problems, reports.wait_problems);
         }
-        assert!(!removal_status("shop", &report, &reports).has_known_tasks());
+        assert!(!removal_status(&"shop".into(), &report, &reports).has_known_tasks());
         assert!(check_reports_current(&reports).is_err());
     }
 }

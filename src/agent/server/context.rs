@@ -13,7 +13,7 @@ use raptor_api::{
     PlanRequest,
 };
 use raptor_machines::config::{AcceptConfig, ArtefactDirectory, Home};
-use raptor_model::{AppRecord, NodeId, SecretKey};
+use raptor_model::{AppName, AppRecord, NodeId, SecretKey};
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::machines::fleet::forecast::plan_with_replacements;
 use raptor_planner::services::Step;
@@ -360,7 +360,7 @@ impl AgentContext {
     /// deployed now.
     pub(crate) fn dry_run(
         &self,
-        app: &str,
+        app: &AppName,
         record: Option<&AppRecord>,
         request: &PlanRequest,
         seen: &FleetObservation,

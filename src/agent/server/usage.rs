@@ -56,7 +56,7 @@ async fn measure(agent: AgentContext, request: GetUsage) -> Result<ClusterUsage,
         };
 
         for task in own.tasks {
-            if request.app.as_deref().is_none_or(|app| app == task.id.app()) {
+            if request.app.as_ref().is_none_or(|app| app == task.id.app()) {
                 cluster.tasks.push(TaskUsage {
                     app: task.id.app().to_owned(),
                     service: task.id.service().to_owned(),

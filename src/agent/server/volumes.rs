@@ -227,7 +227,7 @@ mod tests {
         let copy = |node: &str, engine: &str, apps: &[&str]| VolumeReport {
             node: Some(node.parse().unwrap()),
             engine: Some(engine.to_owned()),
-            apps: apps.iter().map(|app| (*app).to_owned()).collect(),
+            apps: apps.iter().map(|app| (*app).into()).collect(),
             ..VolumeReport::named("shop_db", VolumeDriver::Docker)
         };
         let used = copy("b", "one", &["shop"]);

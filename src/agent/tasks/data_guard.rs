@@ -19,7 +19,7 @@ use raptor_machines::config::artefact_directory::digest_of;
 use raptor_model::manifest::project_paths;
 use raptor_model::service::{Mount, MountSource, Replicas, Runtime, VolumeSpec};
 use raptor_model::shell::quote_for_hint;
-use raptor_model::{AppRecord, DataKey, Labels, TaskSpec, Timestamp};
+use raptor_model::{AppName, AppRecord, DataKey, Labels, TaskSpec, Timestamp};
 use raptor_planner::services::volumes::{
     driver_change_error, name_unnamed_volumes, project_volume_name, restore_marker_name,
 };
@@ -156,7 +156,7 @@ impl DataGuard {
         &self,
         driver: VolumeDriver,
         name: &str,
-        app: &str,
+        app: &AppName,
         record: &AppRecord,
     ) -> Result<(), DataError> {
         let wants_docker = driver == VolumeDriver::Docker;
@@ -231,7 +231,7 @@ impl DataGuard {
     pub(crate) async fn record_data(
         &self,
         key: &str,
-        app: &str,
+        app: &AppName,
         record: &AppRecord,
         identity: String,
     ) -> Result<(), DataError> {
@@ -253,7 +253,7 @@ impl DataGuard {
     pub(crate) async fn is_lost(
         &self,
         key: &str,
-        app: &str,
+        app: &AppName,
         record: &AppRecord,
         found: Option<&str>,
     ) -> bool {
@@ -317,7 +317,7 @@ impl DataGuard {
         self.notes.with_file_name(ENGINE_MARKER).exists()
     }
 
-    fn note_path(&self, key: &str, app: &str, record: &AppRecord) -> PathBuf {
+    fn note_path(&self, key: &str, app: &AppName, record: &AppRecord) -> PathBuf {
         let created = record.intent.created_at.map_or(0, Timestamp::as_millis);
         self.notes.join(format!("{}.{app}.{created}", digest_of(key.as_bytes())))
     }
@@ -570,7 +570,7 @@ mod tests {
         let guard = DataGuard::new(&Home::new(home.path()));
         let record = AppRecord::default();
         let key = guard.volume_key(VolumeDriver::Docker, "shop_db");
-        guard.record_data(&key, "shop", &record, String::new()).await.unwrap();
+        guard.record_data(&key, &"shop".into(), &record, String::new()).await.unwrap();
 
         let source = MountSource::Volume { name: "db".to_owned(), subpath: None };
         let error = start(&guard, &record, &source, "").await.unwrap_err();

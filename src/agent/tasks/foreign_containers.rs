@@ -101,7 +101,7 @@ impl ForeignContainer {
             name: name.unwrap_or_default().trim_start_matches('/').to_owned(),
             image: String::new(),
             is_running: ["running", "restarting", "paused"].contains(&listed.state.as_str()),
-            service: label("service"),
+            service: label("service").into(),
             number: label("container-number").parse().unwrap_or_default(),
             mounts: mounts.collect(),
         };

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use raptor_model::NodeId;
+use raptor_model::{AppName, NodeId};
 use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
 use tokio::sync::{OwnedRwLockWriteGuard, RwLock};
@@ -20,19 +20,19 @@ const START_TIME: Duration = Duration::from_millis(1500);
 #[derive(Clone, Default)]
 pub(crate) struct StartGates {
     /// The gates that are in use, keyed by app name. A write lock closes a gate.
-    by_app: Arc<Mutex<BTreeMap<String, Arc<RwLock<()>>>>>,
+    by_app: Arc<Mutex<BTreeMap<AppName, Arc<RwLock<()>>>>>,
     refuses_data_until: Arc<Mutex<Option<Instant>>>,
 }
 
 impl StartGates {
-    fn gate_of(&self, app: &str) -> Arc<RwLock<()>> {
+    fn gate_of(&self, app: &AppName) -> Arc<RwLock<()>> {
         let mut gates = lock(&self.by_app);
         gates.retain(|_, gate| Arc::strong_count(gate) > 1);
         Arc::clone(gates.entry(app.to_owned()).or_default())
     }
 
     /// Waits until the gate of `app` is open, and then keeps the gate open for [`START_TIME`].
-    pub(crate) async fn wait_and_hold_open(&self, app: &str) {
+    pub(crate) async fn wait_and_hold_open(&self, app: &AppName) {
         let open = self.gate_of(app).read_owned().await;
         spawn(async move {
             sleep(START_TIME).await;
@@ -58,7 +58,7 @@ impl StartGates {
     }
 
     /// Closes the gate of `app` until the returned guard is dropped.
-    pub(crate) async fn close(&self, app: &str) -> OwnedRwLockWriteGuard<()> {
+    pub(crate) async fn close(&self, app: &AppName) -> OwnedRwLockWriteGuard<()> {
         self.gate_of(app).write_owned().await
     }
 }
@@ -68,7 +68,7 @@ impl StartGates {
 ///
 /// The fence finds containers by the name of this file, so the name differs for each member on a
 /// host.
-pub(crate) fn lease_path(services: &Path, me: NodeId, app: &str) -> PathBuf {
+pub(crate) fn lease_path(services: &Path, me: NodeId, app: &AppName) -> PathBuf {
     services.join("memory").join(format!("lease.{me}.{app}"))
 }
 

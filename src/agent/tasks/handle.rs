@@ -11,7 +11,9 @@ use raptor_api::{AgentError, CommandRequest, MetricFamily, MetricKind};
 use raptor_machines::config::AcceptConfig;
 use raptor_model::gateway::GatewayStatus;
 use raptor_model::snapshot::MemberReplicationReport;
-use raptor_model::{AppRecords, ClusterId, LogQuery, Moment, NodeId, SchedulingStamp, TaskPhase};
+use raptor_model::{
+    AppName, AppRecords, ClusterId, LogQuery, Moment, NodeId, SchedulingStamp, TaskPhase,
+};
 use raptor_planner::docker_user::PortRules;
 use raptor_planner::services::member_report::{MemberReport, TaskAction};
 use raptor_planner::services::status::TaskStateSummary;
@@ -208,7 +210,7 @@ impl TasksHandle {
     /// is a process.
     pub fn exec_command(
         &self,
-        app: &str,
+        app: &AppName,
         request: &CommandRequest,
     ) -> Result<Vec<String>, AgentError> {
         let own = self.own.borrow();
@@ -221,7 +223,7 @@ impl TasksHandle {
                 // A deploy finishes while its old tasks are still draining. Skip them, because they
                 // are about to stop.
                 let is_current = task.traffic == DrainState::Open && !task.is_stopping;
-                (is_current && task.id.service() == request.target)
+                (is_current && task.id.service() == request.target.as_str())
                     || task.id.to_string() == request.target
             })
             .min_by_key(|task| match task.state(now) {
@@ -261,8 +263,11 @@ impl TasksHandle {
         );
         for task in own.tasks.iter().map(|task| &task.report) {
             let id = task.id.to_string();
-            let labels =
-                [("app", task.id.app()), ("service", task.id.service()), ("task", id.as_str())];
+            let labels = [
+                ("app", task.id.app().as_str()),
+                ("service", task.id.service().as_str()),
+                ("task", id.as_str()),
+            ];
             ready = ready
                 .with_sample(&labels, f64::from(u8::from(task.state == TaskStateSummary::Ready)));
             restarts = restarts.with_sample(&labels, f64::from(task.restarts));

@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
-use raptor_model::{AppRecord, AppRecords, AppSpec, Fingerprint, Revision};
+use raptor_model::{AppName, AppRecord, AppRecords, AppSpec, Fingerprint, Revision, ServiceName};
 use raptor_planner::services::member_report::FetchOrder;
 use raptor_planner::services::{ServiceTarget, desired};
 use raptor_store::secrets::Vault;
 
 /// The parsed apps of the document, keyed by app name.
-pub(crate) type KnownApps = BTreeMap<String, Arc<KnownApp>>;
+pub(crate) type KnownApps = BTreeMap<AppName, Arc<KnownApp>>;
 
 /// The desired state of each service, keyed by revision and then by service name.
-type Targets = BTreeMap<Revision, BTreeMap<String, ServiceTarget>>;
+type Targets = BTreeMap<Revision, BTreeMap<ServiceName, ServiceTarget>>;
 
 /// An app of the document, with its desired and last good revisions parsed.
 pub(crate) struct KnownApp {
@@ -109,7 +109,7 @@ impl KnownApp {
 
     /// Returns the fingerprint of `service` in `revision`, or an empty fingerprint if either is
     /// unknown.
-    pub(crate) fn fingerprint(&self, revision: &Revision, service: &str) -> Fingerprint {
+    pub(crate) fn fingerprint(&self, revision: &Revision, service: &ServiceName) -> Fingerprint {
         match self.specs.get(revision) {
             Some(spec) if spec.services.contains_key(service) => {
                 desired::fingerprint(&self.record, spec, service, &|secret| {
@@ -122,9 +122,9 @@ impl KnownApp {
 
     pub(crate) fn fetch_order(
         &self,
-        app: &str,
+        app: &AppName,
         revision: &Revision,
-        service: &str,
+        service: &ServiceName,
         slot: u32,
     ) -> FetchOrder {
         FetchOrder {
@@ -136,7 +136,7 @@ impl KnownApp {
         }
     }
 
-    pub(crate) fn is_job(&self, revision: &Revision, service: &str) -> bool {
+    pub(crate) fn is_job(&self, revision: &Revision, service: &ServiceName) -> bool {
         self.specs
             .get(revision)
             .is_some_and(|spec| desired::job_kind(&self.record, spec, service).is_some())

@@ -12,8 +12,8 @@ use raptor_model::gateway::ListenerReport;
 use raptor_model::service::{HealthTest, RestartCondition};
 use raptor_model::snapshot::MemberReplicationReport;
 use raptor_model::{
-    AppSpec, Fingerprint, Health, Moment, Name, Revision, SchedulingStamp, ServiceSpec, Severity,
-    TaskExit, TaskId, TaskPhase, TaskStatus,
+    AppName, AppSpec, Fingerprint, Health, Moment, Name, Revision, SchedulingStamp, ServiceName,
+    ServiceSpec, Severity, TaskExit, TaskId, TaskPhase, TaskStatus,
 };
 use raptor_planner::services::desired::min_ready_time;
 use raptor_planner::services::member_report::{
@@ -717,10 +717,10 @@ fn memory_bytes() -> u64 {
 /// The highest serial number used in each slot, keyed by app, service and slot, so that no task id
 /// is used twice.
 #[derive(Debug, Default)]
-pub(crate) struct Serials(BTreeMap<(String, String, u32), u64>);
+pub(crate) struct Serials(BTreeMap<(AppName, ServiceName, u32), u64>);
 
 impl Serials {
-    pub(crate) fn last(&self, app: &str, service: &str, slot: u32) -> u64 {
+    pub(crate) fn last(&self, app: &AppName, service: &ServiceName, slot: u32) -> u64 {
         self.0.get(&(app.to_owned(), service.to_owned(), slot)).copied().unwrap_or_default()
     }
 
@@ -730,7 +730,7 @@ impl Serials {
         *last = id.serial().max(*last);
     }
 
-    pub(crate) fn retain_apps(&mut self, is_kept: impl Fn(&str) -> bool) {
+    pub(crate) fn retain_apps(&mut self, is_kept: impl Fn(&AppName) -> bool) {
         self.0.retain(|(app, ..), _| is_kept(app));
     }
 
@@ -738,8 +738,8 @@ impl Serials {
     /// on any member. Returns `None` if the names do not form a valid id.
     pub(crate) fn next_id(
         &mut self,
-        app: &str,
-        service: &str,
+        app: &AppName,
+        service: &ServiceName,
         slot: u32,
         last_serial: u64,
     ) -> Option<TaskId> {
@@ -895,7 +895,7 @@ pub(crate) mod tests {
         let at = |seconds| Moment::at(Duration::from_secs(seconds));
         let mut web = ServiceSpec::default();
         web.update.monitor_ms = Some(120_000);
-        let app = AppSpec { services: [("web".to_owned(), web)].into(), ..AppSpec::default() };
+        let app = AppSpec { services: [("web".into(), web)].into(), ..AppSpec::default() };
         let mut task = new_task(at(0));
         task.set_app(&Arc::new(app), false);
 

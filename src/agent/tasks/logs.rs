@@ -11,7 +11,7 @@ use futures_util::stream::{self, BoxStream, SelectAll};
 use raptor_api::error::format_error_chain;
 use raptor_api::{LogRecord, LogsRequest};
 use raptor_gateway::access_log;
-use raptor_model::{LogLine, LogQuery, TaskId, Timestamp};
+use raptor_model::{AppName, LogLine, LogQuery, ServiceName, TaskId, Timestamp};
 use raptor_runtime::TaskRuntime;
 use raptor_runtime::process::stream_endless_log;
 use raptor_sys::clock::wall_clock;
@@ -87,7 +87,7 @@ impl TasksHandle {
     ///
     /// With `follow`, the stream continues with new lines, including those of new tasks, until the
     /// receiver is dropped.
-    pub fn logs(&self, app: &str, request: &LogsRequest) -> mpsc::Receiver<LogEvent> {
+    pub fn logs(&self, app: &AppName, request: &LogsRequest) -> mpsc::Receiver<LogEvent> {
         let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
         let handle = self.clone();
         let app = app.to_owned();
@@ -107,7 +107,7 @@ impl TasksHandle {
     fn sources<'a>(
         &self,
         local: &'a LocalTasks,
-        app: &str,
+        app: &AppName,
         request: &LogsRequest,
     ) -> BTreeMap<TaskId, LogSource<'a>> {
         let mut sources = BTreeMap::new();
@@ -129,7 +129,12 @@ impl TasksHandle {
         sources
     }
 
-    async fn send_logs(&self, app: &str, request: &LogsRequest, lines: &mpsc::Sender<LogEvent>) {
+    async fn send_logs(
+        &self,
+        app: &AppName,
+        request: &LogsRequest,
+        lines: &mpsc::Sender<LogEvent>,
+    ) {
         let Some(local) = self.local.get() else { return };
         let mut own = self.own.subscribe();
         let now = wall_clock();
@@ -200,7 +205,7 @@ impl TasksHandle {
     /// task.
     async fn previous_lines(
         &self,
-        app: &str,
+        app: &AppName,
         request: &LogsRequest,
         since: Option<Timestamp>,
     ) -> Vec<BoxStream<'static, LogRecord>> {
@@ -221,7 +226,7 @@ impl TasksHandle {
     }
 }
 
-fn is_selected(id: &TaskId, app: &str, service: Option<&String>) -> bool {
+fn is_selected(id: &TaskId, app: &AppName, service: Option<&ServiceName>) -> bool {
     id.app() == app && service.is_none_or(|service| id.service() == service.as_str())
 }
 

@@ -21,8 +21,8 @@ use raptor_model::gateway::{GatewayNetwork, ResolvableServiceNames};
 use raptor_model::service::Mount;
 use raptor_model::snapshot::MemberReplicationReport;
 use raptor_model::{
-    AppRecords, AppSpec, Fingerprint, HookEvent, ImageReference, Name, NodeId, Revision,
-    SchedulingStamp, TaskId, TaskPhase, TaskStatus, Timestamp,
+    AppName, AppRecords, AppSpec, Fingerprint, HookEvent, ImageReference, Name, NodeId, Revision,
+    SchedulingStamp, ServiceName, TaskId, TaskPhase, TaskStatus, Timestamp,
 };
 use raptor_planner::docker_user::PortRules;
 use raptor_planner::nearby_workers::NearbyWorkers;
@@ -131,7 +131,7 @@ pub(crate) struct TaskManager {
     runners: JoinSet<()>,
     fetches: Fetches,
     /// The names of removed apps that still have tasks or networks on this member.
-    removed: BTreeSet<String>,
+    removed: BTreeSet<AppName>,
     /// When [`STARTUP_TIMEOUT`] expires. This is `None` until every runtime has a first listing.
     startup_deadline: Option<Instant>,
     firewall: Firewall,
@@ -659,8 +659,8 @@ impl TaskManager {
     /// coordinator then repeats the order.
     fn revision_to_start(
         &self,
-        app: &str,
-        service: &str,
+        app: &AppName,
+        service: &ServiceName,
         slot: u32,
         revision: &Revision,
         fingerprint: &Fingerprint,
@@ -682,8 +682,8 @@ impl TaskManager {
     /// until this member has the revision and its secrets, or if this member does not accept tasks.
     fn open_revision(
         &self,
-        app: &str,
-        service: &str,
+        app: &AppName,
+        service: &ServiceName,
         revision: &Revision,
         fingerprint: &Fingerprint,
     ) -> Option<Arc<AppSpec>> {
@@ -780,6 +780,6 @@ fn uses_runtime(app: &KnownApp, kind: RuntimeKind) -> bool {
     services.any(|service| RuntimeKind::of(service) == kind)
 }
 
-fn has_tasks(tasks: &BTreeMap<TaskId, ManagedTask>, app: &str) -> bool {
+fn has_tasks(tasks: &BTreeMap<TaskId, ManagedTask>, app: &AppName) -> bool {
     tasks.keys().any(|id| id.app() == app)
 }

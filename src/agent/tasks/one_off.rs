@@ -7,7 +7,7 @@ use raptor_api::one_off::{CommandOptions, RunPlace, RunProgress, RunRequest, Sta
 use raptor_api::{AgentError, CommandRequest};
 use raptor_model::service::{HealthTest, Healthcheck, RestartCondition, RestartPolicy};
 use raptor_model::timeouts::WRITE_ARRIVAL_TIMEOUT;
-use raptor_model::{AppRecords, AppSpec, Revision, ServiceSpec};
+use raptor_model::{AppRecords, AppSpec, Revision, ServiceName, ServiceSpec};
 use raptor_planner::services::desired;
 use raptor_runtime::RuntimeKind;
 use tokio::sync::{oneshot, watch};
@@ -20,7 +20,7 @@ use crate::tasks::handle::{Orders, TasksHandle};
 pub(crate) struct OneOffOrder {
     /// The app's definition, with the service modified for this run.
     pub(crate) app: Arc<AppSpec>,
-    pub(crate) service: String,
+    pub(crate) service: ServiceName,
     pub(crate) revision: Revision,
     /// Sends the task's progress to the client. The task is stopped when the last receiver is
     /// dropped.
@@ -65,12 +65,12 @@ impl TasksHandle {
         };
 
         let unknown = || AgentError::NotFound(format!("{app} has no service {target:?}"));
-        make_one_off(spec.services.get_mut(target).ok_or_else(unknown)?, &run)?;
+        make_one_off(spec.services.get_mut(target.as_str()).ok_or_else(unknown)?, &run)?;
 
         let (updates, receiver) = watch::channel(RunProgress::default());
         let (done, is_done) = oneshot::channel();
         let one_off =
-            OneOffOrder { app: Arc::new(spec), service: target.clone(), revision, updates };
+            OneOffOrder { app: Arc::new(spec), service: target.as_str().into(), revision, updates };
         let orders = Orders { stamps: None, actions: Vec::new(), one_off: Some(one_off), done };
         local.orders.send(orders).await.map_err(|_| AgentError::stopping())?;
         is_done.await.map_err(|_| AgentError::stopping())?;

@@ -23,7 +23,9 @@ use raptor_model::manifest::{
 };
 use raptor_model::migration::listed_mounts;
 use raptor_model::service::{Mount, MountSource};
-use raptor_model::{AppIntent, AppRecord, AppRecords, AppSpec, DataKey, TaskSpec};
+use raptor_model::{
+    AppIntent, AppName, AppRecord, AppRecords, AppSpec, DataKey, ServiceName, TaskSpec,
+};
 use raptor_planner::services::volumes::{AppVolume, project_volume_name};
 use raptor_runtime::NamedLocks;
 use raptor_store::secrets::{AppKey, AppSecretError, Vault};
@@ -129,7 +131,7 @@ impl ProjectDirectories {
     pub(crate) async fn wait_for_files(
         &self,
         app: &AppSpec,
-        service: &str,
+        service: &ServiceName,
         vault: &Vault,
         stage: &(dyn Fn(&str) + Sync),
     ) -> Result<Manifest, FilesUnavailableError> {
@@ -195,7 +197,7 @@ impl ProjectDirectories {
         }
     }
 
-    pub(crate) async fn lock(&self, app: &str) -> OwnedMutexGuard<()> {
+    pub(crate) async fn lock(&self, app: &AppName) -> OwnedMutexGuard<()> {
         self.locks.lock(app).await
     }
 
@@ -212,7 +214,7 @@ impl ProjectDirectories {
             || mounts
                 .iter()
                 .filter_map(|mount| copy_name(&mount.source))
-                .any(|name| !self.copies.join(&app).join(name).exists());
+                .any(|name| !self.copies.join(app.as_str()).join(name).exists());
         let home = self.home.clone();
         let intent = Box::new(record.intent);
         ApplyProject { home, app, mounts, manifest, intent }.run_with_rights(writes).await
@@ -223,7 +225,7 @@ impl ProjectDirectories {
     /// Each directory is locked, because the file job of an earlier agent may still be running.
     pub(crate) fn prepare_mount_sources(
         &self,
-        app: &str,
+        app: &AppName,
         mounts: &[Mount],
         manifest: &Manifest,
         intent: &AppIntent,
@@ -254,7 +256,7 @@ impl ProjectDirectories {
     /// to mount.
     fn copy(
         &self,
-        app: &str,
+        app: &AppName,
         name: &str,
         source: &MountSource,
         manifest: &Manifest,
@@ -263,7 +265,7 @@ impl ProjectDirectories {
             return Err(io::Error::other(format!("{name:?} is not a digest")));
         }
 
-        let directory = self.copies.join(app);
+        let directory = self.copies.join(app.as_str());
         let staging = directory.join(".new");
         let destination = directory.join(name);
         let _lock = wait_for_directory(&directory).map_err(io::Error::other)?;
@@ -298,7 +300,7 @@ impl ProjectDirectories {
     /// path to mount. Conflicts are reported in `notices`.
     fn merge(
         &self,
-        app: &str,
+        app: &AppName,
         mount: ProjectPath<'_>,
         manifest: &Manifest,
         intent: &AppIntent,
@@ -388,7 +390,7 @@ impl ProjectDirectories {
         apps: &TasksHandle,
     ) -> Result<(), FileJobError> {
         let app = directory.file_name().to_string_lossy().into_owned();
-        let _guard = self.lock(&app).await;
+        let _guard = self.lock(&app.as_str().into()).await;
         // Check again, because a task may have received a new copy while this future waited for the
         // lock.
         let Some(mut needed) = needed_copies(apps) else { return Ok(()) };
@@ -627,7 +629,7 @@ fn needed_copies(apps: &TasksHandle) -> Option<NeededCopies> {
         let services = record.all_specs().flat_map(|spec| spec.services.values());
         services.map(move |service| (app.as_str(), Some(service)))
     });
-    let running = own.tasks.iter().map(|(id, task)| (id.app(), task.service()));
+    let running = own.tasks.iter().map(|(id, task)| (id.app().as_str(), task.service()));
 
     let mut needed = BTreeMap::new();
     for (app, service) in kept.chain(running) {
@@ -670,7 +672,7 @@ fn remove_copies(directory: &Path, kept: &BTreeSet<String>) -> io::Result<()> {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ApplyProject {
     home: PathBuf,
-    app: String,
+    app: AppName,
     mounts: Vec<Mount>,
     manifest: Manifest,
     intent: Box<AppIntent>,

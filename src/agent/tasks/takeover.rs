@@ -15,7 +15,9 @@ use futures_util::future::join_all;
 use hyper::{Method, StatusCode};
 use raptor_api::error::format_error_chain;
 use raptor_model::service::Runtime;
-use raptor_model::{AppRecord, AppRecords, AppSpec, ClusterId, DataKey, NodeId, Takeover};
+use raptor_model::{
+    AppName, AppRecord, AppRecords, AppSpec, ClusterId, DataKey, NodeId, ServiceName, Takeover,
+};
 use raptor_planner::problems::faults::Fault;
 use raptor_planner::services::survey::written_data_keys;
 use raptor_runtime::DEFAULT_STOP_GRACE;
@@ -97,7 +99,7 @@ pub(crate) enum TakeoverError {
 }
 
 /// The saved takeovers, keyed by app name.
-type Notes = BTreeMap<String, SavedTakeover>;
+type Notes = BTreeMap<AppName, SavedTakeover>;
 
 /// Reads the saved takeovers from `directory`. The result is empty if none has been saved.
 pub(crate) fn read_saved_takeovers(directory: &Path) -> Result<Notes, TakeoverError> {
@@ -184,7 +186,7 @@ impl Takeovers {
 
     /// Returns the record and the takeover of `app`, or `None` if the app takes over no project on
     /// this member.
-    fn record(&self, app: &str) -> Option<(Arc<AppRecord>, Takeover)> {
+    fn record(&self, app: &AppName) -> Option<(Arc<AppRecord>, Takeover)> {
         let records = self.apps.view.apps();
         let record = records.get(app)?;
         let takeover =
@@ -200,7 +202,7 @@ impl Takeovers {
     pub(crate) async fn stop_compose_writers(
         &self,
         app: &AppSpec,
-        service: &str,
+        service: &ServiceName,
     ) -> Result<(), TakeoverError> {
         // Check for writers even without a takeover. The deploy may not have seen this member, or
         // Compose may have been started later.
@@ -215,7 +217,7 @@ impl Takeovers {
                 let stopped = self.stop_project(app, &takeover).await;
                 stopped.map_err(|error| TakeoverError::NotStopped(Box::new(error)))?;
             }
-            project = takeover.project;
+            project = takeover.project.into();
         } else if app.services.get(service).is_some_and(|spec| spec.runtime == Runtime::Process) {
             return Ok(());
         }
@@ -325,7 +327,7 @@ impl Takeovers {
         foreign_containers::list(engine, self.cluster).await.map_err(TakeoverError::Engine)
     }
 
-    async fn save(&self, app: &str, note: &SavedTakeover) -> Result<(), TakeoverError> {
+    async fn save(&self, app: &AppName, note: &SavedTakeover) -> Result<(), TakeoverError> {
         let directory = self.directory.clone();
         let mut notes = read_saved_takeovers(&self.directory)?;
         notes.insert(app.to_owned(), note.clone());
@@ -340,7 +342,7 @@ impl Takeovers {
 
     /// Accepts or undoes the takeover of `app` according to the outcome of its deploy, and returns
     /// when to check again. The error is shown by `raptor status`.
-    async fn reconcile_app(&self, app: &str) -> Result<Requeue, Fault> {
+    async fn reconcile_app(&self, app: &AppName) -> Result<Requeue, Fault> {
         let lock = self.lock.lock().await;
         let mut notes =
             read_saved_takeovers(&self.directory).map_err(|error| takeover_failed(&error))?;
@@ -373,7 +375,7 @@ impl Takeovers {
 
     /// Returns whether it is certain that `app` has neither tasks nor published ports on this
     /// member.
-    fn has_no_tasks_or_ports(&self, app: &str) -> bool {
+    fn has_no_tasks_or_ports(&self, app: &AppName) -> bool {
         let own = self.apps.own.borrow();
         let prefix = format!("{app}/");
         own.version > 0
@@ -386,7 +388,7 @@ impl Takeovers {
     /// container that fails stays in the note, and does not prevent the others from starting.
     async fn restore_containers(
         &self,
-        app: &str,
+        app: &AppName,
         mut note: SavedTakeover,
     ) -> Result<(), TakeoverError> {
         let mut outcome = Ok(());
@@ -410,7 +412,7 @@ impl Takeovers {
     /// app's volumes.
     async fn check_stopped(
         &self,
-        app: &str,
+        app: &AppName,
         record: &AppRecord,
         takeover: &Takeover,
     ) -> Result<(), Fault> {
@@ -455,8 +457,8 @@ async fn check_writers<F: Future<Output = Result<Value, DockerError>>>(
 }
 
 /// Returns the length of the longest dependency chain of each service, keyed by service name.
-fn dependency_depths(app: &AppSpec) -> BTreeMap<String, usize> {
-    let mut depths: BTreeMap<String, usize> = BTreeMap::new();
+fn dependency_depths(app: &AppSpec) -> BTreeMap<ServiceName, usize> {
+    let mut depths: BTreeMap<ServiceName, usize> = BTreeMap::new();
     for _ in 0..app.services.len() {
         for (name, service) in &app.services {
             let below = service.depends_on.keys().filter_map(|other| depths.get(other)).max();
@@ -480,9 +482,8 @@ mod tests {
         let mut app = AppSpec::default();
         for (name, needs) in [("a", &["b", "c"][..]), ("b", &["c"]), ("c", &[])] {
             let depends_on =
-                needs.iter().map(|need| ((*need).to_owned(), Dependency::default())).collect();
-            app.services
-                .insert(name.to_owned(), ServiceSpec { depends_on, ..ServiceSpec::default() });
+                needs.iter().map(|need| ((*need).into(), Dependency::default())).collect();
+            app.services.insert(name.into(), ServiceSpec { depends_on, ..ServiceSpec::default() });
         }
         assert_eq!(dependency_depths(&app).into_values().collect::<Vec<_>>(), [2, 1, 0]);
     }

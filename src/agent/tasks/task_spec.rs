@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 
 use raptor_machines::config::Home;
 use raptor_model::service::{Runtime, SECRET_REFERENCE, ServiceSpec};
-use raptor_model::{AppSpec, ClusterId, TaskId, TaskSpec};
+use raptor_model::{AppName, AppSpec, ClusterId, TaskId, TaskSpec};
 use raptor_runtime::process::{TaskDirectory, assign_default_user};
 use raptor_store::secrets::{AppSecretError, Vault, as_text};
 use raptor_sys::files::{FileError, create_directory, write_atomic};
@@ -202,14 +202,14 @@ impl TaskPreparer {
         self.memory_path("variables", id)
     }
 
-    fn secret(&self, app: &str, name: &str) -> Result<String, SecretsError> {
+    fn secret(&self, app: &AppName, name: &str) -> Result<String, SecretsError> {
         let text = self.vault.decrypt_for_app(app, name).map_err(SecretsError::Vault)?;
         Ok(text.to_string())
     }
 
     fn environment(
         &self,
-        app: &str,
+        app: &AppName,
         service: &ServiceSpec,
     ) -> Result<BTreeMap<String, String>, SecretsError> {
         let mut variables = service.environment.clone();
@@ -223,7 +223,7 @@ impl TaskPreparer {
     /// Returns the environment variables that refer to secrets, with the values of those secrets.
     fn secret_variables(
         &self,
-        app: &str,
+        app: &AppName,
         service: &ServiceSpec,
     ) -> Result<BTreeMap<String, String>, SecretsError> {
         let mut variables = BTreeMap::new();

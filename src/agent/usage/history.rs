@@ -11,7 +11,7 @@ use raptor_api::usage::{
     MACHINE_STEP_S, OwnUsage, RETENTION_S, SERVICE_STEP_S, SERVICES_MAX, ServiceHistory, Usage,
     UsageHistory, UsageSeries, round_bytes, round_percent,
 };
-use raptor_model::Timestamp;
+use raptor_model::{AppName, ServiceName, Timestamp};
 
 const RETENTION: Duration = Duration::from_secs(RETENTION_S);
 
@@ -148,8 +148,8 @@ impl AverageRingBuffer {
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct ServiceKey {
-    app: String,
-    service: String,
+    app: AppName,
+    service: ServiceName,
 }
 
 /// The usage history of one member. It is kept per service rather than per task, because every
@@ -209,13 +209,13 @@ impl History {
         &self,
         now: Timestamp,
         period: Duration,
-        app: Option<&str>,
+        app: Option<&AppName>,
     ) -> UsageHistory {
         let since = now.before(period.min(RETENTION));
 
         let mut services = Vec::new();
         for (key, ring) in &self.services {
-            if app.is_some_and(|app| app != key.app) || ring.end <= ring.interval_of(since) {
+            if app.is_some_and(|app| app != &key.app) || ring.end <= ring.interval_of(since) {
                 continue;
             }
             services.push(ServiceHistory {

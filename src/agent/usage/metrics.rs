@@ -78,7 +78,11 @@ pub(super) fn families(sample: &CounterSample) -> Vec<MetricFamily> {
         for (id, task) in &sample.tasks {
             let Some(value) = value(&task.counters) else { continue };
             let name = id.to_string();
-            let labels = [("app", id.app()), ("service", id.service()), ("task", name.as_str())];
+            let labels = [
+                ("app", id.app().as_str()),
+                ("service", id.service().as_str()),
+                ("task", name.as_str()),
+            ];
             tasks = tasks.with_sample(&labels, value);
         }
         families.extend([member, tasks]);

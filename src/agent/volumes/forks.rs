@@ -7,7 +7,7 @@ use std::time::Duration;
 use raptor_api::AgentError;
 use raptor_model::snapshot::{OmissionReason, RepositoryReport, SnapshotKind};
 use raptor_model::volume_history::ForkCheck;
-use raptor_model::{AppRecord, AppRecords, DataKey, EventKind, Name, NodeId};
+use raptor_model::{AppName, AppRecord, AppRecords, DataKey, EventKind, Name, NodeId};
 use raptor_planner::problems::faults::Fault;
 use raptor_planner::services::forks::{Leftover, leftovers_on};
 use raptor_planner::services::volumes::AppVolume;
@@ -28,7 +28,7 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns the old volumes of `app` on the member `me` that must be compared with the current data.
 pub(super) fn own_leftovers<'a>(
-    app: &'a str,
+    app: &'a AppName,
     record: &'a AppRecord,
     me: NodeId,
 ) -> Vec<Leftover<'a>> {
@@ -84,7 +84,7 @@ struct SavedFork {
 /// restart saves no second fork.
 pub(super) async fn check_leftovers(
     agent: &VolumeContext,
-    app: &str,
+    app: &AppName,
     record: &AppRecord,
 ) -> Result<BTreeMap<DataKey, ForkCheck>, AgentError> {
     // If the file is missing or damaged, the leftovers are merely checked again.
@@ -137,7 +137,7 @@ pub(super) fn fork_name(member: &Name) -> String {
 /// Takes one snapshot of `leftovers`. The files stay, so a fork has two copies.
 async fn save_fork(
     agent: &VolumeContext,
-    app: &str,
+    app: &AppName,
     record: &AppRecord,
     leftovers: &[Leftover<'_>],
 ) -> Result<SavedFork, AgentError> {

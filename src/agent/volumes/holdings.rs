@@ -10,7 +10,7 @@ use raptor_machines::data_markers;
 use raptor_model::data_marker::DataMarker;
 use raptor_model::snapshot::{RepositoryId, RepositoryReport};
 use raptor_model::volume_history::KeptSnapshots;
-use raptor_model::{AppRecords, FieldChange, NodeId, Purpose};
+use raptor_model::{AppName, AppRecords, FieldChange, NodeId, Purpose};
 use raptor_planner::fields;
 use raptor_planner::services::history_changes::HistoryChangeBuilder;
 use raptor_planner::services::replication::kept_volumes;
@@ -133,12 +133,12 @@ fn changed_snapshots(
 /// Summarises the snapshots of `app`, which has these kept `volumes`, in `repositories`. Returns
 /// `None` if a repository may only look empty, because its catalog cannot be read.
 fn kept_snapshots(
-    app: &str,
+    app: &AppName,
     volumes: &[AppVolume],
     repositories: &[RepositoryReport],
 ) -> Option<KeptSnapshots> {
     let mut kept = KeptSnapshots::default();
-    for repository in repositories.iter().filter(|repository| repository.id.app == app) {
+    for repository in repositories.iter().filter(|repository| repository.id.app == *app) {
         if repository.snapshots.is_empty() && repository.notice.is_some() {
             return None;
         }
@@ -164,7 +164,7 @@ mod tests {
         let holder = key(1).node_id();
         let mut removed = AppRecord::default();
         removed.data.kept_snapshots.entry(holder).or_default().has_named = true;
-        let apps = AppRecords::from([("shop".to_owned(), removed.into())]);
+        let apps = AppRecords::from([("shop".into(), removed.into())]);
 
         assert!(matches!(changed_snapshots(holder, &apps, &[])[..], [FieldChange::Unset { .. }]));
         assert!(changed_snapshots(key(2).node_id(), &apps, &[]).is_empty());

@@ -9,7 +9,7 @@ use raptor_api::AgentError;
 use raptor_api::snapshots::TakeSnapshot;
 use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::{RepositoryReport, SnapshotKind};
-use raptor_model::{AppRecord, AppRecords, NodeId, Purpose, Status};
+use raptor_model::{AppName, AppRecord, AppRecords, NodeId, Purpose, Status};
 use raptor_planner::problems::faults::Fault;
 use raptor_planner::services::replication::{
     KeptCopyState, KeptProtection, STANDBY_ABSENCE_MAX, StorageMembers, VolumeGroup,
@@ -154,7 +154,7 @@ fn storage_members(seen: &FleetObservation) -> StorageMembers<'_> {
 pub(super) struct KeptVolumeCopier {
     agent: VolumeContext,
     /// The last assessment that was acted on, by app name.
-    handled: BTreeMap<String, KeptProtection>,
+    handled: BTreeMap<AppName, KeptProtection>,
     announced: Vec<Fault>,
 }
 

@@ -254,7 +254,8 @@ impl OwnVolumes {
         };
         if uses.is_empty() {
             // The note keeps the machine from being destroyed while it is unreachable.
-            let noted = self.guard.record_data(&key, "", &AppRecord::default(), identity).await;
+            let noted =
+                self.guard.record_data(&key, &"".into(), &AppRecord::default(), identity).await;
             return noted.map_err(|error| volumes::unavailable(&error));
         }
 

@@ -15,7 +15,7 @@ use raptor_model::manifest::{is_within, path_in_app_directory};
 use raptor_model::snapshot::{OmissionReason, RepositoryId, Snapshot};
 use raptor_model::time::millis;
 use raptor_model::volume_history::DataOrigin;
-use raptor_model::{AppRecord, DataKey, EventKind, TaskPhase};
+use raptor_model::{AppRecord, DataKey, EventKind, ServiceName, TaskPhase};
 use raptor_planner::services::DrainState;
 use raptor_planner::services::history_changes::HistoryChangeBuilder;
 use raptor_planner::services::member_report::TaskAction;
@@ -68,8 +68,11 @@ pub(crate) async fn move_data(
         let _one_move = agent.copies.work.lock(&format!("{}/move", plan.app)).await;
         let moved = run(&agent, &plan, hang_up).await;
 
-        let names = if plan.volumes.is_empty() { &plan.services } else { &plan.volumes };
-        let volumes = names.iter().map(String::as_str).collect::<Vec<_>>();
+        let volumes: Vec<&str> = if plan.volumes.is_empty() {
+            plan.services.iter().map(ServiceName::as_str).collect()
+        } else {
+            plan.volumes.iter().map(String::as_str).collect()
+        };
         let DataMove { app, source_name, target_name, .. } = &plan;
         let verb = if moved.is_ok() { "moved" } else { "could not move" };
         let text = format!("{verb} {} from {source_name} to {target_name}", volumes.join(", "));

@@ -14,7 +14,7 @@ use raptor_model::snapshot::{
     SnapshotKind,
 };
 use raptor_model::timeouts::WRITE_ARRIVAL_TIMEOUT;
-use raptor_model::{AppRecord, NodeId, Timestamp};
+use raptor_model::{AppName, AppRecord, NodeId, Timestamp};
 use raptor_planner::services::replication::{
     VolumeGroup, copy_policy, current_epoch, destinations_for_workers, kept_volume_groups,
     volume_group,
@@ -37,7 +37,7 @@ use crate::volumes::session::Session;
 
 /// The volumes and settings for one snapshot.
 pub(crate) struct SnapshotPlan<'a> {
-    pub(crate) app: &'a str,
+    pub(crate) app: &'a AppName,
     pub(crate) record: &'a AppRecord,
     pub(crate) volumes: &'a [AppVolume],
     pub(crate) kind: SnapshotKind,
@@ -84,7 +84,7 @@ impl SnapshotOutcome {
 
 impl<'a> SnapshotPlan<'a> {
     /// Creates the plan for a scheduled snapshot, with no time allowed for a pause.
-    pub(crate) fn new(app: &'a str, record: &'a AppRecord, volumes: &'a [AppVolume]) -> Self {
+    pub(crate) fn new(app: &'a AppName, record: &'a AppRecord, volumes: &'a [AppVolume]) -> Self {
         static NONE: BTreeSet<String> = BTreeSet::new();
         Self {
             app,
@@ -363,7 +363,9 @@ impl<'a> SnapshotPlan<'a> {
         for holder in holders {
             match self.take(agent, holder).await {
                 Ok(round) => return Ok((holder, round)),
-                Err(error) => tracing::warn!(app = self.app, %error, "a snapshot has failed"),
+                Err(error) => {
+                    tracing::warn!(app = self.app.as_str(), %error, "a snapshot has failed")
+                }
             }
         }
         Ok((fallback, self.take(agent, fallback).await?))
@@ -405,7 +407,7 @@ fn is_kept_in_docker(agent: &VolumeContext, name: &str) -> bool {
 /// Returns those of the kept volumes `names` of `app` that this member owns.
 fn own_kept_volumes(
     agent: &VolumeContext,
-    app: &str,
+    app: &AppName,
     record: &AppRecord,
     names: &BTreeSet<String>,
 ) -> Option<VolumeGroup> {
@@ -468,7 +470,7 @@ pub(crate) async fn take_requested_snapshot(
         if let Entry::Vacant(place) = rounds.entry(standby) {
             match plan.take(agent, standby).await {
                 Ok(round) => drop(place.insert(round)),
-                Err(error) => tracing::warn!(app, %error, "a snapshot has failed"),
+                Err(error) => tracing::warn!(app = app.as_str(), %error, "a snapshot has failed"),
             }
         }
     }
@@ -503,7 +505,7 @@ mod tests {
     #[test]
     fn volume_that_an_operator_names_has_no_size_limit() {
         let volume = |name: &str| AppVolume {
-            app: "shop".to_owned(),
+            app: "shop".into(),
             services: Vec::new(),
             key: String::new(),
             name: name.to_owned(),
@@ -513,8 +515,9 @@ mod tests {
             ownership_keys: BTreeSet::new(),
         };
         let record = AppRecord::default();
+        let app = "shop".into();
         let plan =
-            SnapshotPlan { required: Some("media"), ..SnapshotPlan::new("shop", &record, &[]) };
+            SnapshotPlan { required: Some("media"), ..SnapshotPlan::new(&app, &record, &[]) };
 
         assert_eq!(plan.size_max(&volume("media")), None);
         assert_eq!(plan.size_max(&volume("other")), Some(AUTO_COPY_SIZE_MAX));
@@ -523,8 +526,9 @@ mod tests {
     #[test]
     fn snapshot_fails_only_without_the_volume_that_an_operator_names() {
         let record = AppRecord::default();
+        let app = "shop".into();
         let plan =
-            SnapshotPlan { required: Some("media"), ..SnapshotPlan::new("shop", &record, &[]) };
+            SnapshotPlan { required: Some("media"), ..SnapshotPlan::new(&app, &record, &[]) };
         let reason = OmissionReason::DoesNotFit { needed_bytes: 2, free_bytes: 1 };
 
         assert!(plan.check_required(&[("other".to_owned(), reason.clone())].into()).is_ok());

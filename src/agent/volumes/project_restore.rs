@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use raptor_api::{AgentError, VolumeDriver};
-use raptor_model::DataKey;
 use raptor_model::display::{abridged_list, printable_prefix};
 use raptor_model::manifest::{is_within, path_in_app_directory};
 use raptor_model::shell::quote_for_hint;
+use raptor_model::{AppName, DataKey};
 use raptor_planner::services::replication::written_paths_on;
 use raptor_planner::services::restore::{RestoreMode, RestoreSnapshots, VolumeRestore};
 use raptor_planner::services::volumes::restore_marker_name;
@@ -155,7 +155,7 @@ pub(super) async fn select_paths(
 
 /// Returns this member's paths in the directory `name` that only global services or earlier
 /// revisions write.
-fn stationary_paths(own: &OwnVolumes, app: &str, name: &str) -> BTreeSet<DataKey> {
+fn stationary_paths(own: &OwnVolumes, app: &AppName, name: &str) -> BTreeSet<DataKey> {
     let Some(record) = own.apps.get(app) else { return BTreeSet::new() };
     let uses = own.uses(VolumeDriver::Directory, name);
 

@@ -16,8 +16,8 @@ use raptor_model::snapshot::{RepositoryReport, Snapshot};
 use raptor_model::timeouts::MEMBER_QUERY_TIMEOUT;
 use raptor_model::volume_history::DataOrigin;
 use raptor_model::{
-    AppRecord, AppRecords, DataKey, EventKind, FieldChange, MemberAttributes, Name, NewEvent,
-    Purpose, Status,
+    AppName, AppRecord, AppRecords, DataKey, EventKind, FieldChange, MemberAttributes, Name,
+    NewEvent, Purpose, Status,
 };
 use raptor_planner::services::deploy::change_to_record_leftover_data;
 use raptor_planner::services::history_changes::HistoryChangeBuilder;
@@ -146,7 +146,7 @@ pub(super) async fn commit(
         agent.cluster.write(request).await?;
     }
 
-    let event = NewEvent::new(String::new(), EventKind::Volume, app.clone(), note);
+    let event = NewEvent::new(String::new(), EventKind::Volume, app.to_string(), note);
     agent.journal.record_event(NewEvent { operator, ..event });
     Ok(VolumeRecoveryResult { plan, restored })
 }
@@ -160,7 +160,7 @@ async fn choose_plan(
     members: &[MemberAttributes],
     repositories: &[RepositoryReport],
 ) -> Result<RecoveryPlan, AgentError> {
-    let mut is_missing_by_app = BTreeMap::<String, bool>::new();
+    let mut is_missing_by_app = BTreeMap::<AppName, bool>::new();
     let mut resumption = None;
     for AppVolume { app, node, .. } in
         app_volumes(apps).iter().filter(|volume| volume.name == *name)
@@ -305,7 +305,7 @@ fn ownership_changes(
     apps: &AppRecords,
     seen: &FleetObservation,
 ) -> Result<Vec<FieldChange>, AgentError> {
-    let app = plan.app.as_str();
+    let app = &plan.app;
     let is_lost = |key: &&DataKey| {
         apps.get(app).is_some_and(|record| record.owners.get(*key) == Some(&plan.previous_owner))
     };

@@ -277,7 +277,7 @@ mod tests {
     async fn worker_that_holds_its_store_open_is_reported_and_locks_nobody_out() {
         let home = tempfile::tempdir().unwrap();
         let repositories = Repositories::new(home.path().to_owned());
-        let repository = RepositoryId { app: "shop".to_owned(), owner: key(1).node_id() };
+        let repository = RepositoryId { app: "shop".into(), owner: key(1).node_id() };
         let worker = Caller::Worker(repository.owner);
         let session = OpenSession {
             repository: repository.clone(),

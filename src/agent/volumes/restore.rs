@@ -18,7 +18,7 @@ use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::{
     BEFORE_RESTORE_PREFIX, DataName, OmissionReason, REPLACED_FILES_PREFIX, SnapshotKind,
 };
-use raptor_model::{DataKey, EventKind, Name, TaskId};
+use raptor_model::{AppName, DataKey, EventKind, Name, TaskId};
 use raptor_planner::services::deploy::change_to_record_leftover_data;
 use raptor_planner::services::forks::volumes_needing_fork;
 use raptor_planner::services::replication::ancestor_content_hashes;
@@ -68,7 +68,7 @@ pub(crate) async fn restore(
     let copies = &agent.copies;
     let app = &request.app;
     // The app's name becomes part of a path, so it must be valid.
-    TaskId::new(app, "a", 1, 1)
+    TaskId::new(app, &"a".into(), 1, 1)
         .map_err(|_| AgentError::Invalid(format!("{app:?} is not an app")))?;
 
     let ends_move =
@@ -168,7 +168,7 @@ async fn explain_full_disk(
 /// with a path that only an earlier revision of `app` writes, because a rollback needs that path.
 pub(super) fn is_needed_here(
     own: &OwnVolumes,
-    app: &str,
+    app: &AppName,
     driver: VolumeDriver,
     name: &str,
 ) -> bool {
@@ -427,7 +427,7 @@ async fn replace(
 /// Keeps scaling rules from removing this member while it has the unused volume `name`.
 async fn record_kept_volume(
     agent: &VolumeContext,
-    app: &str,
+    app: &AppName,
     name: &str,
 ) -> Result<(), AgentError> {
     let machines = agent.cluster.document().machines.clone();
@@ -530,7 +530,7 @@ async fn take_snapshot(
     volumes: &[VolumeRestore],
     known_contents: &BTreeSet<String>,
 ) -> Result<SaveOutcome, AgentError> {
-    let app = request.app.as_str();
+    let app = &request.app;
     let me = agent.cluster.own_name();
 
     // `--at before-restore` must still undo the last restore after a move.

@@ -15,7 +15,7 @@ use raptor_api::transport::Body;
 use raptor_api::{AgentError, ClientError};
 use raptor_machines::config::usable::config_from_sections;
 use raptor_model::snapshot::RepositoryId;
-use raptor_model::{NodeId, Status};
+use raptor_model::{AppName, NodeId, Status};
 use raptor_snapshots::{FileKind, SnapshotError, SourceVolume};
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
@@ -48,7 +48,7 @@ pub(crate) struct Session<'a> {
     /// The member that keeps the repository.
     pub(crate) holder: NodeId,
     member_name: String,
-    app: String,
+    app: AppName,
     pub(crate) repository: RepositorySession,
     /// The upload limit in bytes per second, or 0 for no limit.
     max_rate: u64,
@@ -293,11 +293,11 @@ impl CopierHandler for Session<'_> {
 }
 
 /// Resumes the tasks of `app` if a guard was killed while they were paused.
-pub(super) async fn resume_writers(agent: &VolumeContext, app: &str) {
+pub(super) async fn resume_writers(agent: &VolumeContext, app: &AppName) {
     let scratch = agent.copies.scratch(app);
     if pause_note_path(&scratch).exists()
         && let Err(error) = (ResumeWritersJob { scratch }).run(&*agent.host, &mut ()).await
     {
-        tracing::warn!(app, %error, "tasks may still be paused");
+        tracing::warn!(app = app.as_str(), %error, "tasks may still be paused");
     }
 }

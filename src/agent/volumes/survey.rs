@@ -347,7 +347,9 @@ async fn find_projects(
 
     foreign.retain(|container| {
         let (_, candidate) = project(&container.project, &container.directory);
-        candidate.name == survey.app || candidate.is_same_directory || candidate.was_taken_over
+        candidate.name == survey.app.as_str()
+            || candidate.is_same_directory
+            || candidate.was_taken_over
     });
     let files: BTreeSet<String> = foreign.iter().map(|container| container.file.clone()).collect();
     let digests = run_for_each_path(DIGEST_SCRIPT, files).await?;
@@ -400,7 +402,7 @@ mod tests {
             ("../up".to_owned(), DataKind::ProjectPath, Some(FoundContents::Empty)),
         ];
         let data = expected.iter().map(|(key, kind, _)| (key.clone(), *kind)).collect();
-        let survey = Survey { app: "shop".to_owned(), data, ..Survey::default() };
+        let survey = Survey { app: "shop".into(), data, ..Survey::default() };
         let found = find_paths(&crate::daemon::system::SystemHost, directory.path(), &survey)
             .await
             .unwrap();
@@ -410,7 +412,7 @@ mod tests {
 
         let applied = r#"{"entries": {}, "digests": {}, "pending": {}, "written": ["./a"]}"#;
         fs::write(path("shop.project/applied.json"), applied).unwrap();
-        let survey = Survey { app: "shop".to_owned(), is_needed: true, ..Survey::default() };
+        let survey = Survey { app: "shop".into(), is_needed: true, ..Survey::default() };
         let unasked = find_paths(&crate::daemon::system::SystemHost, directory.path(), &survey)
             .await
             .unwrap();

@@ -10,6 +10,7 @@ use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::input_file::InputFile;
 use raptor_client::session::Session;
 use raptor_compose::{ParsedProject, ReadRequest, read, to_yaml};
+use raptor_model::{AppName, ServiceName};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -29,7 +30,7 @@ pub struct ComposeArguments {
     /// Name of the app
     /// [default: the `name` in the Compose file, or the name of the project directory]
     #[arg(long, value_name = "NAME")]
-    app: Option<String>,
+    app: Option<AppName>,
 
     /// Enable the services that have this Compose profile (can be repeated)
     #[arg(long = "profile", value_name = "NAME")]
@@ -110,7 +111,7 @@ impl ComposeArguments {
     pub fn to_read_request(
         &self,
         session: &Session,
-        services: &[String],
+        services: &[ServiceName],
     ) -> Result<(ReadRequest, Vec<InputFile>), CommandError> {
         let absolute = |path: &Path| {
             let path = std::path::absolute(path)
@@ -168,7 +169,7 @@ pub struct ConfigArguments {
 #[serde(untagged)]
 enum MergedConfigReport {
     File(Value),
-    Services(Vec<String>),
+    Services(Vec<ServiceName>),
 }
 
 impl Report for MergedConfigReport {
@@ -196,7 +197,7 @@ pub fn config<'a>(globals: &GlobalOptions, arguments: &ConfigArguments) -> Comma
 /// The report for Compose files that cannot be deployed, with all the reasons.
 #[derive(Debug, Serialize)]
 pub(super) struct InvalidComposeReport {
-    app: String,
+    app: AppName,
     error: FormatError,
     /// Always `null` in JSON. A deploy that was attempted has its result under this key.
     result: (),

@@ -13,6 +13,7 @@ use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::interrupt::Interrupt;
 use raptor_client::network::port_check::firewall_caveat;
 use raptor_compose::{ParsedProject, ProjectFiles, ReadRequest, read};
+use raptor_model::ServiceName;
 use raptor_model::gateway::{HTTP_PORT, HTTPS_PORT, ListenerError};
 use raptor_planner::problems::share_web_ports;
 use raptor_planner::services::deploy::outcome::DeployResult;
@@ -61,7 +62,7 @@ pub struct DeployArguments {
     /// Deploy only this service and its missing dependencies, even if its profile is not enabled
     /// (can be repeated)
     #[arg(long = "service", value_name = "SERVICE")]
-    pub services: Vec<String>,
+    pub services: Vec<ServiceName>,
 
     /// Return immediately instead of waiting for the services to become ready
     #[arg(short, long)]
@@ -84,7 +85,7 @@ pub async fn run(
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct DeployOptions<'a> {
     /// The services to deploy. If it is empty, all services are deployed.
-    pub only: &'a [String],
+    pub only: &'a [ServiceName],
     /// Whether to return without waiting for the services.
     pub detach: bool,
     /// Whether the app's name comes from the command, instead of from the project's files.

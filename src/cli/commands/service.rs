@@ -23,7 +23,7 @@ use raptor_client::error::ExitStatus;
 use raptor_client::interrupt::Interrupt;
 use raptor_client::volumes::format_with_sizes;
 use raptor_model::display::format_duration;
-use raptor_model::{Name, Revision, Timestamp};
+use raptor_model::{AppName, Name, Revision, Timestamp};
 use raptor_planner::services::ServiceChange;
 use raptor_planner::services::status::{AppState, AppStatus, ServiceReport, TaskReport};
 use raptor_sys::clock::wall_clock;
@@ -162,7 +162,7 @@ pub enum ServiceCommand {
   raptor service rm shop --volumes    Remove the app and delete its data")]
     Rm {
         /// Name of the app
-        app: String,
+        app: AppName,
 
         /// Also delete the app's named and anonymous volumes.
         ///
@@ -224,7 +224,7 @@ pub struct MoveArguments {
 #[derive(Debug, Args)]
 pub struct RollbackArguments {
     /// Name of the app
-    pub app: String,
+    pub app: AppName,
 
     /// Revision to return to, from `raptor service history` [default: the previous revision]
     pub revision: Option<String>,
@@ -312,7 +312,7 @@ pub async fn run(
 
 #[derive(Debug, Serialize)]
 struct InspectedService {
-    app: String,
+    app: AppName,
     nodes: Vec<Name>,
     revision: Revision,
     state: AppState,
@@ -440,7 +440,7 @@ impl ChangeRunner {
     async fn roll_back(
         self,
         globals: &GlobalOptions,
-        app: String,
+        app: AppName,
         prefix: Option<String>,
     ) -> CommandResult<'_> {
         let rollback = Rollback::prepare(globals, &self.client, app, prefix).await?;

@@ -12,7 +12,7 @@ use raptor_client::display;
 use raptor_client::network::port_check::firewall_caveat;
 use raptor_model::display::printable;
 use raptor_model::exposure::OpenPorts;
-use raptor_model::{JobState, Name};
+use raptor_model::{AppName, JobState, Name, ServiceName};
 use raptor_planner::problems::consent_remedy;
 use raptor_planner::services::status::{
     AppState, AppStatus, JobReport, ServiceKind, ServiceReport, TaskReport,
@@ -51,8 +51,8 @@ struct Services {
 
 #[derive(Debug, Serialize)]
 struct ServiceRow<'a> {
-    app: &'a str,
-    service: &'a str,
+    app: &'a AppName,
+    service: &'a ServiceName,
     /// The number of ready tasks. This and `replicas` are `None` while the coordinator is
     /// unreachable.
     ready: Option<u32>,
@@ -237,8 +237,8 @@ fn table(apps: &[AppStatus]) -> String {
         for service in &app.services {
             let nodes: Vec<&str> = nodes(service).into_iter().map(Name::as_str).collect();
             table.push([
-                app.app.clone(),
-                service.service.clone(),
+                app.app.to_string(),
+                service.service.to_string(),
                 readiness(service),
                 service.kind.name().to_owned(),
                 nodes.join(","),
@@ -251,7 +251,7 @@ fn table(apps: &[AppStatus]) -> String {
             let error = app.error.clone().unwrap_or_default();
             let empty = String::new;
             table.push([
-                app.app.clone(),
+                app.app.to_string(),
                 empty(),
                 empty(),
                 empty(),
@@ -357,7 +357,7 @@ fn explain_empty_log(
 ) -> Option<String> {
     let name = match service {
         Some(service) => format!("{}/{}", app.app, service.service),
-        None => app.app.clone(),
+        None => app.app.to_string(),
     };
     let services = service.map_or(app.services.as_slice(), std::slice::from_ref);
 

@@ -487,7 +487,7 @@ mod tests {
     fn of_several_used_copies_only_the_lost_ones_are_replaced() {
         let copy = |node: &str, error: Option<&str>| VolumeReport {
             node: Some(node.parse().unwrap()),
-            apps: vec!["shop".to_owned()],
+            apps: vec!["shop".into()],
             error: error.map(str::to_owned),
             ..VolumeReport::named("shop.project", VolumeDriver::Directory)
         };

@@ -22,7 +22,7 @@ use raptor_client::network::probe::{self, PingSummary};
 use raptor_client::session::Session;
 use raptor_client::settings::rules;
 use raptor_client::volumes::recovery::PlannedRecovery;
-use raptor_model::NoProgress;
+use raptor_model::{AppName, NoProgress, ServiceName};
 use raptor_planner::services::status::AppStatus;
 use raptor_sys::task::spawn;
 use serde::{Deserialize, Serialize};
@@ -73,17 +73,17 @@ enum Action {
         volume: String,
     },
     Restart {
-        app: String,
-        service: String,
+        app: AppName,
+        service: ServiceName,
     },
     Scale {
-        app: String,
-        service: String,
+        app: AppName,
+        service: ServiceName,
         replicas: u32,
     },
     /// Rolls an app back to `revision`, or to the previous revision if that is `None`.
     Rollback {
-        app: String,
+        app: AppName,
         revision: Option<String>,
     },
 }
@@ -254,7 +254,11 @@ async fn recover(context: &ActionContext, volume: String) -> ActionResult {
     Ok(ActionResponse::result(lines.remove(0), lines))
 }
 
-async fn roll_back(context: &ActionContext, app: String, revision: Option<String>) -> ActionResult {
+async fn roll_back(
+    context: &ActionContext,
+    app: AppName,
+    revision: Option<String>,
+) -> ActionResult {
     let ActionContext { session, connection, .. } = context;
     check_app_exists(&connection.client.apps().await?, &app)?;
     let rollback = Rollback::prepare(session, &connection.client, app, revision).await?;
@@ -316,8 +320,8 @@ async fn set_paused(context: &ActionContext, is_paused: bool) -> ActionResult {
 
 fn find_service<'s>(
     apps: &'s [AppStatus],
-    app: &str,
-    service: &str,
+    app: &AppName,
+    service: &ServiceName,
 ) -> Result<AppService<'s>, CommandError> {
     let selector: ServiceSelector =
         format!("{app}/{service}").parse().map_err(CommandError::usage)?;

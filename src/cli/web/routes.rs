@@ -20,7 +20,7 @@ use raptor_client::apps::history::history;
 use raptor_client::error::CommandError;
 use raptor_client::usage::{self, Scope};
 use raptor_mesh::simulator::{Scenario, simulate};
-use raptor_model::Name;
+use raptor_model::{AppName, Name, ServiceName};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::sync::lock;
 use raptor_sys::task::{spawn, spawn_blocking};
@@ -129,21 +129,21 @@ struct RoutesQuery {
 
 #[derive(Deserialize)]
 struct AppQuery {
-    app: String,
+    app: AppName,
 }
 
 /// The query of `/api/usage`, which must have either `node` or `app`.
 #[derive(Deserialize)]
 struct UsageQuery {
     node: Option<Name>,
-    app: Option<String>,
+    app: Option<AppName>,
     since_s: u64,
 }
 
 #[derive(Deserialize)]
 struct LogsQuery {
-    app: String,
-    service: Option<String>,
+    app: AppName,
+    service: Option<ServiceName>,
     #[serde(default)]
     access: bool,
 }

@@ -15,7 +15,9 @@ use raptor_model::route_options::BasicAuth;
 use raptor_model::sealed::SealedValues;
 use raptor_model::secret::access_denial_reason;
 use raptor_model::service::{HttpRoute, Placement};
-use raptor_model::{AppSpec, ClusterRecords, Name, SecretRecords, ServiceSpec};
+use raptor_model::{
+    AppName, AppSpec, ClusterRecords, Name, SecretRecords, ServiceName, ServiceSpec,
+};
 use raptor_store::secrets::AppKey;
 use raptor_store::secrets::names::{SECRET_ID_SIZE, compose_secret_name, secret_name_with_id};
 use serde_json::json;
@@ -31,7 +33,7 @@ const MAX_RECIPIENT_KEYS: usize = 1000;
 /// will add.
 #[derive(Clone)]
 pub struct AppSecrets {
-    app: String,
+    app: AppName,
     /// The number of full members, each of which can decrypt every secret.
     recipient_count: usize,
     /// The app's key, from which the names of its secrets are derived.
@@ -50,7 +52,7 @@ pub struct AppSecrets {
 impl AppSecrets {
     /// Starts with the secrets that `app` has in `document`. `stored` has their decrypted values.
     pub fn new(
-        app: &str,
+        app: &AppName,
         key: AppKey,
         stored: BTreeMap<String, Zeroizing<String>>,
         document: &ClusterRecords,
@@ -129,7 +131,7 @@ impl AppSecrets {
     pub fn seal_sensitive_settings(
         &mut self,
         spec: &mut AppSpec,
-        only: &[String],
+        only: &[ServiceName],
     ) -> Result<(), CommandError> {
         let mut ids = BTreeMap::new();
         let services = self.kept.iter().flat_map(|spec| spec.services.values());
@@ -166,7 +168,7 @@ impl AppSecrets {
     /// Stores each service's `sealed` (sensitive) values in a secret, and records the secret's name
     /// in `spec`. Each secret needs one encrypted key per member, so in a large cluster several new
     /// services share a secret.
-    fn store_values(&mut self, spec: &mut AppSpec, sealed: BTreeMap<String, SealedValues>) {
+    fn store_values(&mut self, spec: &mut AppSpec, sealed: BTreeMap<ServiceName, SealedValues>) {
         let mut groups = Vec::new();
         let mut shared = Vec::new();
         for (name, values) in sealed {
@@ -187,10 +189,10 @@ impl AppSecrets {
         groups.extend(shared.chunks(group_size.max(1)).map(<[_]>::to_vec));
 
         for group in groups {
-            let (names, values): (Vec<String>, Vec<SealedValues>) = group.into_iter().unzip();
+            let (names, values): (Vec<ServiceName>, Vec<SealedValues>) = group.into_iter().unzip();
             let values: SealedValues = values.into_iter().flatten().collect();
             // The ids are in the document anyway, so their hash needs no key.
-            let id = AppKey::new(&[], "").keyed_hash::<SECRET_ID_SIZE>(
+            let id = AppKey::new(&[], &"".into()).keyed_hash::<SECRET_ID_SIZE>(
                 json!([names.join(" "), values.keys().collect::<Vec<_>>()]).to_string().as_bytes(),
             );
             let part = if let [only] = names.as_slice() { only } else { "services" };
@@ -203,7 +205,7 @@ impl AppSecrets {
 
     /// Returns the name of the secret in which an earlier revision has the same `values` for
     /// `service`. Using a different secret would replace the tasks of the service.
-    fn kept_secret(&self, service: &str, values: &SealedValues) -> Option<String> {
+    fn kept_secret(&self, service: &ServiceName, values: &SealedValues) -> Option<String> {
         let own_prefix = format!("service {service} ");
         let is_same = |secret: &&String| {
             let Some(text) = self.stored.get(*secret) else { return false };
@@ -288,14 +290,14 @@ mod tests {
 
     /// Deploys 300 services to 100 members, and returns the secret of each.
     fn deploy(secrets: &mut AppSecrets, change: fn(&mut ServiceSpec)) -> Vec<String> {
-        let mut spec = AppSpec { name: "shop".to_owned(), ..AppSpec::default() };
+        let mut spec = AppSpec { name: "shop".into(), ..AppSpec::default() };
         for number in 0..300 {
             let environment = [("WORD".to_owned(), number.to_string())].into();
             let mut service = ServiceSpec { environment, ..ServiceSpec::default() };
             if number == 0 {
                 change(&mut service);
             }
-            spec.services.insert(format!("s{number:03}"), service);
+            spec.services.insert(format!("s{number:03}").into(), service);
         }
         secrets.seal_sensitive_settings(&mut spec, &[]).unwrap();
         let new = std::mem::take(&mut secrets.new);
@@ -303,7 +305,7 @@ mod tests {
         let names: Vec<String> =
             spec.services.values().filter_map(|service| service.sealed.clone()).collect();
         Arc::make_mut(&mut secrets.kept).insert(0, spec.clone());
-        spec.unseal("s299", &secrets.stored[&names[299]]);
+        spec.unseal(&"s299".into(), &secrets.stored[&names[299]]);
         assert_eq!(spec.services["s299"].environment["WORD"], "299");
         names
     }
@@ -311,9 +313,9 @@ mod tests {
     #[test]
     fn services_of_a_large_cluster_share_secrets_unless_they_change_or_a_worker_may_run_them() {
         let secrets = &mut AppSecrets {
-            app: "shop".to_owned(),
+            app: "shop".into(),
             recipient_count: 100,
-            key: AppKey::new(b"key", "shop"),
+            key: AppKey::new(b"key", &"shop".into()),
             records: SecretRecords::new(),
             kept: Arc::default(),
             stored: BTreeMap::new(),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use raptor_api::{ApiClient, WriteRequest};
 use raptor_model::limits::REPLICAS_MAX;
-use raptor_model::{AppRecord, EventKind, JobState, NodeId, Timestamp};
+use raptor_model::{AppName, AppRecord, EventKind, JobState, NodeId, ServiceName, Timestamp};
 use raptor_planner::services::commands::{AppChange, AppCommand, ServiceAction};
 use raptor_planner::services::desired::min_ready_time;
 use raptor_planner::services::status::{AppStatus, ServiceReport};
@@ -43,8 +43,8 @@ pub fn qualified_service_name(target: AppService<'_>) -> String {
 
 /// A change of one service, and the condition under which it has taken effect.
 pub struct ServiceWrite {
-    app: String,
-    service: String,
+    app: AppName,
+    service: ServiceName,
     command: AppCommand,
     /// The write that the agent would make, which a dry run shows as the plan.
     pub request: WriteRequest,
@@ -461,7 +461,10 @@ pub async fn prepare_scale(
     })
 }
 
-async fn deployed_record(client: &ApiClient, app: &str) -> Result<Arc<AppRecord>, CommandError> {
+async fn deployed_record(
+    client: &ApiClient,
+    app: &AppName,
+) -> Result<Arc<AppRecord>, CommandError> {
     let record = client.app_sections().await?.deployed_app(app);
     record.ok_or_else(|| CommandError::user(format!("{app} was removed")))
 }

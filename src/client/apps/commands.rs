@@ -3,7 +3,7 @@
 
 use raptor_api::request::PreviewCommand;
 use raptor_api::{ApiClient, WriteRequest};
-use raptor_model::Attempt;
+use raptor_model::{AppName, Attempt};
 use raptor_planner::services::commands::{AppChange, AppCommand};
 use raptor_sys::clock::wall_clock;
 
@@ -11,7 +11,7 @@ use crate::error::CommandError;
 use crate::journal::operator_name;
 
 /// Returns the command with which this user makes `change` to `app` now.
-pub(crate) fn new(app: &str, change: AppChange) -> AppCommand {
+pub(crate) fn new(app: &AppName, change: AppChange) -> AppCommand {
     AppCommand { app: app.to_owned(), by: operator_name(), at: wall_clock(), change }
 }
 

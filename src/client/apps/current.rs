@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use raptor_compose::{ReadRequest, find_app_name};
 use raptor_model::service::Replicas;
-use raptor_model::{AppRecord, AppSpec};
+use raptor_model::{AppRecord, AppSpec, ServiceName};
 use raptor_planner::services::deploy::running_spec;
 
 use crate::apps::project_files::LocalProjectFiles;
@@ -28,7 +28,7 @@ pub(crate) fn current_app() -> Option<String> {
 
 /// Returns whether `service` is part of the app's running revision. A service that was deployed
 /// with zero replicas and never scaled, as after `service run`, does not count.
-pub fn is_deployed(record: Option<&AppRecord>, service: &str) -> bool {
+pub fn is_deployed(record: Option<&AppRecord>, service: &ServiceName) -> bool {
     let Some(record) = record else { return false };
     let spec = running_spec(record).and_then(|spec| spec.services.get(service));
     spec.is_some_and(|spec| {
@@ -40,8 +40,8 @@ pub fn is_deployed(record: Option<&AppRecord>, service: &str) -> bool {
 pub(crate) fn with_dependencies(
     record: Option<&AppRecord>,
     app: &AppSpec,
-    only: &[String],
-) -> Vec<String> {
+    only: &[ServiceName],
+) -> Vec<ServiceName> {
     let mut chosen = only.to_vec();
     let mut pending = only.to_vec();
     while let Some(name) = pending.pop() {
@@ -73,7 +73,7 @@ mod tests {
             "cache": {}, "db": {}, "mail": {},
         }));
         let file = file.unwrap();
-        let web = ["web".to_owned()];
+        let web = ["web".into()];
         assert_eq!(with_dependencies(None, &file, &web), ["web", "api", "cache", "db"]);
         let running = app(json!({"api": {}, "cache": {"replicas": {"count": 0}}})).unwrap();
         let revisions = [("a".into(), running.to_canonical_json().into())].into();
@@ -82,7 +82,7 @@ mod tests {
             ..AppRecord::default()
         };
         assert_eq!(with_dependencies(Some(&record), &file, &web), ["web", "cache"]);
-        record.scale.insert("cache".to_owned(), 2);
+        record.scale.insert("cache".into(), 2);
         assert_eq!(with_dependencies(Some(&record), &file, &web), ["web"]);
     }
 }

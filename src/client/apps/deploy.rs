@@ -16,7 +16,7 @@ pub mod report;
 mod write_size;
 
 use raptor_compose::ParsedProject;
-use raptor_model::{AppRecord, ClusterRecords, Selector};
+use raptor_model::{AppRecord, ClusterRecords, Selector, ServiceName};
 use raptor_planner::services::Step;
 use raptor_planner::services::commands::{AppChange, AppCommand, CommandContext, plan_writes};
 use raptor_planner::services::deploy::outcome::{DeployOutcome, DeployResult};
@@ -69,7 +69,7 @@ pub struct Deployment {
 pub async fn prepare(
     session: &Session,
     mut reading: ParsedProject,
-    only: &[String],
+    only: &[ServiceName],
     is_named: bool,
 ) -> Result<Rollout, CommandError> {
     let connection = agent::open(session).await?;

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raptor_model::Revision;
+use raptor_model::{Revision, ServiceName};
 use raptor_planner::services::status::{AppStatus, ServiceKind, TaskReport};
 use tokio::time::Instant;
 
@@ -13,10 +13,10 @@ use tokio::time::Instant;
 pub struct ObservedEffects {
     /// When each service lost its last ready task, or `None` while it has a ready task. A service
     /// gets an entry once it is seen with a ready task or a task of an older revision.
-    down_since: BTreeMap<String, Option<Instant>>,
+    down_since: BTreeMap<ServiceName, Option<Instant>>,
     /// The accumulated time without a ready task, keyed by service name.
-    downtime: BTreeMap<String, Duration>,
-    writers: BTreeSet<String>,
+    downtime: BTreeMap<ServiceName, Duration>,
+    writers: BTreeSet<ServiceName>,
 }
 
 impl ObservedEffects {
@@ -48,12 +48,12 @@ impl ObservedEffects {
         }
     }
 
-    pub fn downtime_seconds(&self) -> BTreeMap<String, f64> {
+    pub fn downtime_seconds(&self) -> BTreeMap<ServiceName, f64> {
         self.downtime.iter().map(|(name, time)| (name.clone(), time.as_secs_f64())).collect()
     }
 
     /// Returns the jobs and stateful services that have started a task of the new revision.
-    pub fn possible_data_writers(&self) -> Vec<String> {
+    pub fn possible_data_writers(&self) -> Vec<ServiceName> {
         self.writers.iter().cloned().collect()
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::exposure::MemberNetwork;
 use raptor_model::service::PublishedPort;
-use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId};
+use raptor_model::{AppName, AppRecord, AppRecords, AppSpec, NodeId};
 use raptor_planner::services::Step;
 use raptor_planner::services::deploy::running_spec;
 use raptor_planner::services::exposure::conflicts::check_ports;
@@ -66,7 +66,7 @@ pub(crate) fn reject_taken_port(apps: &AppRecords, spec: &AppSpec) -> Result<(),
     let mut error = CommandError::user(conflict.to_string());
     let is_new = apps.get(&spec.name).and_then(|record| running_spec(record)).is_none();
     if is_new
-        && let Some(name) = conflict.other_app()
+        && let Some(name) = &conflict.other_app().map(AppName::from)
         && let Some(record) = apps.get(name)
     {
         let volumes = volumes_under_former_name(spec, name, record);
@@ -79,7 +79,7 @@ pub(crate) fn reject_taken_port(apps: &AppRecords, spec: &AppSpec) -> Result<(),
 }
 
 /// Tells the user how the `app` can keep the data that it had under its `former` name.
-pub(super) fn renaming_advice(app: &str, former: &FormerApp) -> String {
+pub(super) fn renaming_advice(app: &AppName, former: &FormerApp) -> String {
     let FormerApp { name, is_removed, volumes } = former;
     let mut advice = format!(
         "if {app} is a new name for {name}, it would start with empty data: to keep the data, \

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use raptor_api::ApiClient;
 use raptor_model::service::Runtime;
-use raptor_model::{AppRecord, AppSpec, Attempt, Revision, Timestamp};
+use raptor_model::{AppName, AppRecord, AppSpec, Attempt, Revision, ServiceName, Timestamp};
 use raptor_planner::services::{ChangeKind, ServiceChange, changes};
 use serde::Serialize;
 
@@ -31,7 +31,7 @@ pub struct HistoryRow {
     pub changes: Vec<ServiceChange>,
     /// The image of each service that runs in a container, keyed by service name. Empty if the
     /// revision has been pruned.
-    pub images: BTreeMap<String, String>,
+    pub images: BTreeMap<ServiceName, String>,
 }
 
 /// The deploy history of an app.
@@ -48,7 +48,7 @@ pub struct AppHistory {
 /// # Errors
 ///
 /// Fails if the member does not respond.
-pub async fn history(client: &ApiClient, app: &str) -> Result<AppHistory, CommandError> {
+pub async fn history(client: &ApiClient, app: &AppName) -> Result<AppHistory, CommandError> {
     let record = client.app_sections().await?.deployed_app(app).unwrap_or_default();
     Ok(AppHistory {
         deploys: rows(&record),
@@ -56,7 +56,7 @@ pub async fn history(client: &ApiClient, app: &str) -> Result<AppHistory, Comman
     })
 }
 
-fn images(spec: &AppSpec) -> BTreeMap<String, String> {
+fn images(spec: &AppSpec) -> BTreeMap<ServiceName, String> {
     let mut images = BTreeMap::new();
     for (name, service) in &spec.services {
         if let Runtime::Docker { image, .. } = &service.runtime {
@@ -128,7 +128,7 @@ mod tests {
         let attempt = Attempt::from(attempt);
         let revision = attempt.revision().clone();
         let environment = [(revision.to_string(), String::new())].into();
-        let services = [("web".to_owned(), ServiceSpec { environment, ..Default::default() })];
+        let services = [("web".into(), ServiceSpec { environment, ..Default::default() })];
         let spec = AppSpec { services: services.into(), ..AppSpec::default() };
         record.intent.revisions.insert(revision, spec.to_canonical_json().into());
         let at = Timestamp::from_millis(millis);

@@ -174,7 +174,7 @@ mod tests {
         let mounts = serde_json::from_value(targets.iter().map(mount).collect()).unwrap();
         let runtime = Runtime::Docker { image: image.to_owned(), pull: PullPolicy::Missing };
         let db = ServiceSpec { runtime, mounts, ..ServiceSpec::default() };
-        AppSpec { services: [("db".to_owned(), db)].into(), ..AppSpec::default() }
+        AppSpec { services: [("db".into(), db)].into(), ..AppSpec::default() }
     }
 
     #[test]

@@ -282,7 +282,7 @@ mod tests {
         let app = |image: &str| {
             let runtime = Runtime::Docker { image: image.to_owned(), pull: PullPolicy::Missing };
             let web = ServiceSpec { runtime, ..ServiceSpec::default() };
-            AppSpec { services: [("web".to_owned(), web)].into(), ..AppSpec::default() }
+            AppSpec { services: [("web".into(), web)].into(), ..AppSpec::default() }
         };
         let arm = BTreeSet::from(["arm64".to_owned()]);
         let mut first = app("a@sha256:0");

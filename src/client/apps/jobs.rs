@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use raptor_api::ApiClient;
-use raptor_model::{AppRecord, JobState, Timestamp};
+use raptor_model::{AppName, AppRecord, JobState, ServiceName, Timestamp};
 use raptor_planner::services::deploy::outcome::{DeployOutcome, DeployResult};
 use raptor_planner::services::status::ServiceReport;
 
@@ -18,7 +18,7 @@ pub(crate) const NO_PROGRESS: &str =
 /// The job runs that a deploy requests.
 pub(crate) struct RequestedJobs {
     /// The names of the jobs.
-    pub(crate) names: BTreeSet<String>,
+    pub(crate) names: BTreeSet<ServiceName>,
     /// The time of the request, which identifies the runs.
     pub(crate) at: Timestamp,
 }
@@ -27,11 +27,11 @@ pub(crate) struct RequestedJobs {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum JobFailure {
     #[error("{job}: the service is no longer a job")]
-    NoLongerAJob { job: String },
+    NoLongerAJob { job: ServiceName },
     #[error("{job}: {note}")]
-    Failed { job: String, note: String },
+    Failed { job: ServiceName, note: String },
     #[error("{job}: its outcome is `{}`", .state.name())]
-    Ended { job: String, state: JobState },
+    Ended { job: ServiceName, state: JobState },
 }
 
 /// Returns the result of the run that was requested `at`, or of a later run. Returns `None` until
@@ -58,7 +58,7 @@ pub(crate) fn requested_run_outcome(
 /// does not succeed.
 pub(crate) async fn wait_for_jobs(
     client: &ApiClient,
-    app: &str,
+    app: &AppName,
     jobs: &RequestedJobs,
     deployed: DeployOutcome,
     interrupt: &Interrupt,
@@ -81,7 +81,7 @@ pub(crate) async fn wait_for_jobs(
         WaitOutcome::Done(outcome) => Ok(outcome),
         WaitOutcome::Interrupted => Err(interrupted_error()),
         WaitOutcome::TimedOut => {
-            let names: Vec<&str> = jobs.names.iter().map(String::as_str).collect();
+            let names: Vec<&str> = jobs.names.iter().map(ServiceName::as_str).collect();
             let error = Some(format!("{}: {NO_PROGRESS}", names.join(", ")));
             Ok(DeployOutcome { result: DeployResult::JobFailed, error, ..deployed })
         }
@@ -92,7 +92,7 @@ pub(crate) async fn wait_for_jobs(
 /// some or all of its work.
 pub(crate) fn unknown_outcome_warnings(
     record: Option<&AppRecord>,
-    jobs: &BTreeSet<String>,
+    jobs: &BTreeSet<ServiceName>,
 ) -> Vec<String> {
     let runs = record.into_iter().flat_map(|record| &record.job_runs);
     runs.filter(|(job, runs)| {

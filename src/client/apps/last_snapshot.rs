@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use raptor_api::ApiClient;
-use raptor_model::{AppRecord, Status};
+use raptor_model::{AppName, AppRecord, ServiceName, Status};
 use raptor_planner::services::commands::AppChange;
 use raptor_planner::services::replication::{
     VolumeGroup, is_kept_with_copies, kept_volume_groups, volume_groups,
@@ -24,12 +24,12 @@ use crate::volumes::history::BEFORE_REMOVAL;
 
 /// The services that were stopped for the last snapshot.
 pub(super) struct StoppedWriters {
-    app: String,
-    pub(super) services: BTreeSet<String>,
+    app: AppName,
+    pub(super) services: BTreeSet<ServiceName>,
 }
 
 impl StoppedWriters {
-    pub(super) fn none(app: &str) -> Self {
+    pub(super) fn none(app: &AppName) -> Self {
         Self { app: app.to_owned(), services: BTreeSet::new() }
     }
 
@@ -58,7 +58,7 @@ impl StoppedWriters {
 pub(super) async fn try_snapshot(
     session: &Session,
     client: &ApiClient,
-    app: &str,
+    app: &AppName,
     interrupt: &Interrupt,
 ) -> Result<(), CommandError> {
     let mut session = session.clone();
@@ -77,7 +77,7 @@ pub(super) async fn try_snapshot(
 pub(super) async fn stop_writers_and_snapshot(
     session: &Session,
     client: &ApiClient,
-    app: &str,
+    app: &AppName,
     interrupt: &Interrupt,
 ) -> Result<StoppedWriters, CommandError> {
     let mut stopped = StoppedWriters::none(app);
@@ -86,7 +86,8 @@ pub(super) async fn stop_writers_and_snapshot(
         return Ok(stopped);
     }
     let volumes = groups.iter().flat_map(|group| &group.volumes);
-    let writers: BTreeSet<String> = volumes.flat_map(|volume| volume.services.clone()).collect();
+    let writers: BTreeSet<ServiceName> =
+        volumes.flat_map(|volume| volume.services.clone()).collect();
 
     stopped.services = writers.iter().filter(|name| !record.is_stopped(name)).cloned().collect();
     if !stopped.services.is_empty() {
@@ -110,7 +111,7 @@ pub(super) async fn stop_writers_and_snapshot(
 async fn groups_to_save(
     session: &Session,
     client: &ApiClient,
-    app: &str,
+    app: &AppName,
 ) -> Result<(Arc<AppRecord>, Vec<VolumeGroup>), CommandError> {
     let record = client.app_sections().await?.app(app).unwrap_or_default();
     let mut groups = volume_groups(app, &record);
@@ -162,8 +163,8 @@ async fn reachable_groups(
 /// be stopped, so a timeout is no error.
 async fn wait_until_stopped(
     client: &ApiClient,
-    app: &str,
-    writers: &BTreeSet<String>,
+    app: &AppName,
+    writers: &BTreeSet<ServiceName>,
     interrupt: &Interrupt,
 ) -> Result<(), CommandError> {
     let will_stop = |task: &TaskReport| {

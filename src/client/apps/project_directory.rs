@@ -19,7 +19,7 @@ use raptor_model::manifest::{
     writable_paths,
 };
 use raptor_model::service::{Mount, MountSource, paths_overlap};
-use raptor_model::{AppRecord, AppSpec, Revision};
+use raptor_model::{AppRecord, AppSpec, Revision, ServiceName};
 use raptor_store::secrets::AppKey;
 use raptor_sys::task::spawn_blocking;
 use serde::Serialize;
@@ -37,7 +37,7 @@ pub struct MountedFiles {
     /// The packs and the manifest that must be sent to the member.
     pub upload: Arc<Upload>,
     /// The mounts of each service, with the resolved paths and the digests of their files.
-    mounts: BTreeMap<String, Vec<Mount>>,
+    mounts: BTreeMap<ServiceName, Vec<Mount>>,
     /// The digest of the manifest, or `None` if no service mounts project files.
     manifest: Option<String>,
     pub changes: FileChanges,
@@ -108,7 +108,7 @@ impl MountedFiles {
         directory: &str,
         record: &AppRecord,
         spec: &AppSpec,
-        only: &[String],
+        only: &[ServiceName],
         key: AppKey,
     ) -> Result<Self, CommandError> {
         if spec.services.values().flat_map(project_paths).next().is_none() {
@@ -154,10 +154,10 @@ impl MountedFiles {
     fn read(
         directory: &Path,
         spec: &mut AppSpec,
-        only: &[String],
+        only: &[ServiceName],
         earlier: &DeployedFiles,
     ) -> Result<Self, CommandError> {
-        let is_chosen = |name: &String| only.is_empty() || only.contains(name);
+        let is_chosen = |name: &ServiceName| only.is_empty() || only.contains(name);
         let mut scan = Scan::new(directory)?;
         let mut paths = Vec::new();
         for source in mount_sources(spec, &is_chosen) {
@@ -312,13 +312,16 @@ impl DeployedFiles {
 
 fn mount_sources<'s>(
     spec: &'s mut AppSpec,
-    is_selected: &dyn Fn(&String) -> bool,
+    is_selected: &dyn Fn(&ServiceName) -> bool,
 ) -> Vec<&'s mut MountSource> {
     let services = spec.services.iter_mut().filter(|(name, _)| is_selected(name));
     services.flat_map(|(_, service)| &mut service.mounts).map(|mount| &mut mount.source).collect()
 }
 
-fn mounts<'s>(spec: &'s AppSpec, is_selected: &dyn Fn(&String) -> bool) -> Vec<ProjectPath<'s>> {
+fn mounts<'s>(
+    spec: &'s AppSpec,
+    is_selected: &dyn Fn(&ServiceName) -> bool,
+) -> Vec<ProjectPath<'s>> {
     let services = spec.services.iter().filter(|(name, _)| is_selected(name));
     services.flat_map(|(_, service)| project_paths(service)).collect()
 }
@@ -391,7 +394,7 @@ fn add_written_paths(
 /// A container keeps the file that it started with, so its later writes would otherwise be lost.
 fn update_shared_file_mounts(
     spec: &mut AppSpec,
-    is_chosen: &dyn Fn(&String) -> bool,
+    is_chosen: &dyn Fn(&ServiceName) -> bool,
     earlier: &DeployedFiles,
     before: &Tree,
     new: &Tree,

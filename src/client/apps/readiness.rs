@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raptor_api::ApiClient;
-use raptor_model::{Name, Status, TaskId};
+use raptor_model::{AppName, Name, ServiceName, Status, TaskId};
 use raptor_planner::services::status::{AppStatus, ServiceReport, TaskReport, TaskStateSummary};
 use tokio::time::sleep;
 
@@ -95,7 +95,7 @@ pub(crate) fn keeps_crashing(task: &TaskReport) -> bool {
 /// a message for each service that does not.
 pub(crate) async fn wait_and_report_unready(
     client: &ApiClient,
-    services: &[(String, String)],
+    services: &[(AppName, ServiceName)],
     node: &Name,
     interrupt: &Interrupt,
 ) -> Result<Vec<String>, CommandError> {

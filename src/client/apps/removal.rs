@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use raptor_api::request::ListVolumes;
 use raptor_api::{ApiClient, ClientError, VolumeReport, WriteRequest};
 use raptor_model::display::printable;
-use raptor_model::{EventKind, Name, Status};
+use raptor_model::{AppName, EventKind, Name, Status};
 use raptor_planner::problems::apps::deletion_remedy;
 use raptor_planner::services::commands::{AppChange, AppRemoval};
 use raptor_planner::services::deletions::pending_deletions;
@@ -66,7 +66,7 @@ pub struct RemovalPlan {
 #[derive(Debug, Serialize)]
 pub struct AppRemoved {
     /// The name of the app.
-    pub removed: String,
+    pub removed: AppName,
     /// The app's volumes, and whether they were deleted.
     #[serde(flatten)]
     pub volumes: OwnVolumes,
@@ -87,7 +87,7 @@ pub struct AppRemoved {
 pub async fn plan_removal(
     session: &Session,
     client: ApiClient,
-    app: String,
+    app: AppName,
     with_volumes: bool,
     interrupt: Interrupt,
 ) -> Result<PlannedChange<'_, RemovalPlan, AppRemoved>, CommandError> {
@@ -203,7 +203,7 @@ pub async fn plan_removal(
 async fn save_data(
     session: &Session,
     client: &ApiClient,
-    app: &str,
+    app: &AppName,
     with_volumes: bool,
     interrupt: &Interrupt,
 ) -> Result<StoppedWriters, CommandError> {
@@ -229,7 +229,7 @@ async fn save_data(
 pub async fn check_removable(
     client: &ApiClient,
     apps: &[AppStatus],
-    app: &str,
+    app: &AppName,
     with_volumes: bool,
 ) -> Result<(), CommandError> {
     let all_apps = client.app_sections().await?.all_apps();
@@ -254,7 +254,7 @@ pub async fn check_removable(
 async fn delete_volumes(
     session: &Session,
     client: &ApiClient,
-    app: &str,
+    app: &AppName,
     volumes: &[VolumeReport],
 ) -> Result<(), CommandError> {
     let mut first_error = None;
@@ -274,7 +274,7 @@ async fn delete_volumes(
 
 /// Adds to `error` the volumes that `service rm --volumes` has left behind. The user must know,
 /// because members never delete data by themselves.
-fn with_left_volumes(error: CommandError, app: &str, left: &[VolumeReport]) -> CommandError {
+fn with_left_volumes(error: CommandError, app: &AppName, left: &[VolumeReport]) -> CommandError {
     if left.is_empty() {
         return error;
     }

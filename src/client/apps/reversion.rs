@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use raptor_api::ApiClient;
-use raptor_model::{AppRecord, AppSpec};
+use raptor_model::{AppRecord, AppSpec, ServiceName};
 use raptor_planner::services::changes;
 use raptor_planner::services::deploy::running_spec;
 use raptor_planner::services::replication::{VolumeGroup, volume_groups};
@@ -35,7 +35,7 @@ impl Reversion {
         client: &ApiClient,
         record: &AppRecord,
         spec: &AppSpec,
-        scale: &BTreeMap<String, u32>,
+        scale: &BTreeMap<ServiceName, u32>,
     ) -> Self {
         let mut risks = abandoned_volume_risks(session, client, record, spec, &[]).await;
         if let Some(action) = missing_data_after_rollback(record, spec) {

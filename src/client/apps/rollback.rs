@@ -1,7 +1,7 @@
 //! Returns an app to a stored revision.
 
 use raptor_api::{ApiClient, WriteRequest};
-use raptor_model::{AppRecord, Attempt, EventKind, Progress, Revision};
+use raptor_model::{AppName, AppRecord, Attempt, EventKind, Progress, Revision};
 use raptor_planner::services::commands::{AppChange, AppCommand};
 use raptor_planner::services::deploy::outcome::DeployResult;
 use serde::Serialize;
@@ -19,7 +19,7 @@ use crate::session::Session;
 
 /// A prepared rollback of an app to an earlier revision.
 pub struct Rollback {
-    app: String,
+    app: AppName,
     revision: Revision,
     command: AppCommand,
     /// The write that the agent would make, which a dry run shows as the plan.
@@ -33,7 +33,7 @@ pub struct Rollback {
 #[derive(Debug, Serialize)]
 pub struct RolledBack {
     /// The name of the app.
-    pub app: String,
+    pub app: AppName,
     /// How the deploy of the earlier revision finished.
     pub result: DeployResult,
     /// The revision that runs now.
@@ -54,7 +54,7 @@ impl Rollback {
     pub async fn prepare(
         session: &Session,
         client: &ApiClient,
-        app: String,
+        app: AppName,
         prefix: Option<String>,
     ) -> Result<Self, CommandError> {
         let apps = client.app_sections().await?.deployed_apps();

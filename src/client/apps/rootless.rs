@@ -83,7 +83,7 @@ mod tests {
         let app = |runtime: Runtime, machines: &[&str]| {
             let mut service = ServiceSpec { runtime, ..ServiceSpec::default() };
             service.placement.members = machines.iter().map(|name| (*name).to_owned()).collect();
-            AppSpec { services: [("web".to_owned(), service)].into(), ..AppSpec::default() }
+            AppSpec { services: [("web".into(), service)].into(), ..AppSpec::default() }
         };
         let anywhere = app(Runtime::Process, &[]);
         let on_vps = app(Runtime::Process, &["vps"]);

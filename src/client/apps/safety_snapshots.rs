@@ -7,7 +7,9 @@ use raptor_api::snapshots::{GetHosts, SnapshotReceipt, TakeSnapshot};
 use raptor_api::{ApiClient, ClientError};
 use raptor_model::display::format_duration;
 use raptor_model::snapshot::{OmissionReason, SnapshotKind};
-use raptor_model::{AppRecord, AppSpec, NodeId, Progress, Revision, ServiceSpec};
+use raptor_model::{
+    AppName, AppRecord, AppSpec, NodeId, Progress, Revision, ServiceName, ServiceSpec,
+};
 use raptor_planner::services::deploy::running_spec;
 use raptor_planner::services::desired::job_kind;
 use raptor_planner::services::plan::JobKind;
@@ -104,7 +106,7 @@ fn may_change_data(record: &AppRecord, spec: &AppSpec, changes: &[ServiceChange]
     }
 
     let volumes = || groups.iter().flat_map(|group| &group.volumes);
-    let may_write = |name: &String| {
+    let may_write = |name: &ServiceName| {
         volumes().any(|volume| volume.services.contains(name))
             || job_kind(record, spec, name).is_some()
             || spec
@@ -266,7 +268,7 @@ fn is_failure(reason: &OmissionReason) -> bool {
 /// changed `failover` setting does. `before` is the record of the app before the deploy.
 pub async fn describe_new_replication(
     client: &ApiClient,
-    app: &str,
+    app: &AppName,
     before: Option<&AppRecord>,
 ) -> Result<Vec<String>, CommandError> {
     let Some(record) = client.app_sections().await?.deployed_app(app) else {

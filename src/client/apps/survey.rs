@@ -9,7 +9,7 @@ use std::time::Duration;
 use raptor_api::ApiClient;
 use raptor_compose::ParsedProject;
 use raptor_model::manifest::project_paths;
-use raptor_model::{AppRecord, AppRecords, AppSpec, MachineRecords, NodeId, Takeover};
+use raptor_model::{AppName, AppRecord, AppRecords, AppSpec, MachineRecords, NodeId, Takeover};
 use raptor_planner::services::survey::{
     DataPlan, DataPlanInput, MemberInventory, Survey, find_takeover, mount_existing_data, plan_data,
 };
@@ -169,7 +169,7 @@ fn is_takeover_directory(
 /// interrupt.
 pub(crate) async fn wait_for_takeover_undo(
     client: &ApiClient,
-    app: &str,
+    app: &AppName,
     node: NodeId,
     interrupt: &Interrupt,
 ) -> bool {

@@ -11,7 +11,7 @@ use raptor_api::ApiClient;
 use raptor_api::request::{PollTasks, PolledMember};
 use raptor_api::snapshots::SuspendFailover;
 use raptor_model::snapshot::RepositoryId;
-use raptor_model::{Member, Name, NodeId, Purpose, Status};
+use raptor_model::{AppName, Member, Name, NodeId, Purpose, Status};
 use raptor_planner::services::status::{ServiceReport, TaskReport, TaskStateSummary};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
@@ -66,7 +66,10 @@ async fn poll_tasks(
 /// # Errors
 ///
 /// Fails if neither the standby nor the witness releases the lease, or if the agent is unreachable.
-pub(crate) async fn suspend_failover(client: &ApiClient, app: &str) -> Result<(), CommandError> {
+pub(crate) async fn suspend_failover(
+    client: &ApiClient,
+    app: &AppName,
+) -> Result<(), CommandError> {
     let record = client.app_sections().await?.deployed_app(app).unwrap_or_default();
     if record.possible_grantors().next().is_none() {
         return Ok(());
@@ -181,17 +184,17 @@ impl UnconfirmedMembers {
     /// Fails if the agent is unreachable.
     pub(crate) async fn after_update(
         client: &ApiClient,
-        app: &str,
+        app: &AppName,
         services: &[ServiceReport],
     ) -> Result<Self, CommandError> {
         let is_surplus = |all: &[PolledMember], member: &Name, task: &TaskReport| {
             let Some(service) =
-                services.iter().find(|service| service.service == task.id.service())
+                services.iter().find(|service| service.service == *task.id.service())
             else {
                 return false;
             };
             let is_replica = |other: &&TaskReport| {
-                other.id.app() == app && other.id.service() == service.service
+                other.id.app() == app && other.id.service() == &service.service
             };
             let is_listed = service
                 .tasks
@@ -225,7 +228,7 @@ impl UnconfirmedMembers {
     /// Fails if the agent is unreachable.
     pub(crate) async fn after_stop(
         client: &ApiClient,
-        app: &str,
+        app: &AppName,
         stopped: &[ServiceReport],
     ) -> Result<Self, CommandError> {
         // A worker could invent tasks, so it is believed only about the services that it was known
@@ -240,7 +243,7 @@ impl UnconfirmedMembers {
         };
         let must_stop = |member: &Name, task: &TaskReport| {
             let mut services =
-                stopped.iter().filter(|service| service.service == task.id.service());
+                stopped.iter().filter(|service| service.service == *task.id.service());
             task.id.app() == app && services.any(|service| is_believed(member, service))
         };
 

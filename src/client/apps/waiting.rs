@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use raptor_api::{ApiClient, ClientError};
+use raptor_model::AppName;
 use raptor_planner::services::plan::Pace;
 use raptor_planner::services::status::AppStatus;
 use raptor_sys::wait::announce_if_slow;
@@ -48,13 +49,13 @@ pub(crate) async fn wait_until<T>(
 /// change continues.
 pub(crate) async fn wait_for_app<T>(
     client: &ApiClient,
-    app: &str,
+    app: &AppName,
     interrupt: &Interrupt,
     timeout: Duration,
     mut check: impl FnMut(Option<&AppStatus>) -> Option<T>,
 ) -> Result<WaitOutcome<T>, CommandError> {
     let waiting = client.watch_apps_until(Some(app), ABSENCE_MAX, |apps| {
-        check(apps.iter().find(|status| status.app == app))
+        check(apps.iter().find(|status| status.app == *app))
     });
     let waited = interruptible(waiting, interrupt, timeout).await;
     waited.map_err(|error| error.with_hint(CHANGE_CONTINUES))
@@ -63,7 +64,7 @@ pub(crate) async fn wait_for_app<T>(
 /// Waits like [`wait_for_app`], for as long as the change of `app` makes progress.
 pub(crate) async fn wait_while_advancing<T>(
     client: &ApiClient,
-    app: &str,
+    app: &AppName,
     interrupt: &Interrupt,
     mut check: impl FnMut(Option<&AppStatus>) -> Option<T>,
 ) -> Result<WaitOutcome<T>, CommandError> {

@@ -479,7 +479,7 @@ mod tests {
             let record = MachineRecord { node, ..machine_record(&machine, compute_type) };
             snapshot.state.machines.insert(machine.request_id, record);
             volumes.push(AppVolume {
-                app: "shop".to_owned(),
+                app: "shop".into(),
                 services: Vec::new(),
                 key: number.to_string(),
                 name: format!("shop_{number}"),

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use raptor_api::request::ListImages;
 use raptor_api::{ApiClient, AppImage};
-use raptor_model::{AppRecord, ClusterRecords};
+use raptor_model::{AppName, AppRecord, ClusterRecords};
 use raptor_planner::services::app_files::never_pulled_images;
 use raptor_planner::services::deploy::running_spec;
 use raptor_planner::services::replication::is_kept_with_copies;
@@ -206,7 +206,7 @@ fn describe_if_missing(image: &AppImage) -> Option<String> {
 }
 
 /// Returns the apps of `saved` whose project files the members of `running` no longer keep.
-fn apps_with_deleted_files(saved: &ClusterRecords, running: &ClusterRecords) -> Vec<String> {
+fn apps_with_deleted_files(saved: &ClusterRecords, running: &ClusterRecords) -> Vec<AppName> {
     let running = running.deployed_apps();
     let specs = running.values().flat_map(|record| record.all_specs());
     let kept: BTreeSet<&String> = specs.filter_map(|spec| spec.manifest.as_ref()).collect();

@@ -275,7 +275,7 @@ async fn encrypt_again(
     name: Name,
     record: SecretRecord,
 ) -> Result<Rotation<'_>, CommandError> {
-    let app = record.app().unwrap_or_default().to_owned();
+    let app = record.app().cloned().unwrap_or_default();
     let text = connection.client.call(&GetAppSecrets { app }).await?.values.remove(name.as_str());
     let text = || {
         text.map(Zeroizing::new)

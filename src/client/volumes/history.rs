@@ -317,7 +317,7 @@ mod tests {
             is_incomplete: false,
             epoch,
             volumes: Vec::new(),
-            repository: RepositoryId { app: "shop".to_owned(), owner: node },
+            repository: RepositoryId { app: "shop".into(), owner: node },
             holder_id: node,
             snapshot: Snapshot::default(),
         };

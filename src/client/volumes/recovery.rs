@@ -334,7 +334,7 @@ mod tests {
         let node = key(1).node_id();
         let name: Name = "b".parse().unwrap();
         let plan = RecoveryPlan {
-            app: "shop".to_owned(),
+            app: "shop".into(),
             previous_owner: node,
             owner: node,
             owner_name: name.clone(),
@@ -347,7 +347,7 @@ mod tests {
         let image = |image: &str, app: &str, nodes| AppImage {
             lacks_second_copy: false,
             image: format!("{image}@sha256:0a"),
-            apps: vec![app.to_owned()],
+            apps: vec![app.into()],
             nodes,
             unknown_nodes: Vec::new(),
             size_bytes: None,

@@ -6,7 +6,9 @@ use raptor_api::VolumeDriver;
 use raptor_api::snapshots::VolumeRestoreResult;
 use raptor_model::display::abridged_list;
 use raptor_model::snapshot::{DataName, REPLACED_FILES_PREFIX, Snapshot, SnapshotKind};
-use raptor_model::{AppRecords, EventKind, Member, Name, NodeId, Purpose, Status, Timestamp};
+use raptor_model::{
+    AppName, AppRecords, EventKind, Member, Name, NodeId, Purpose, ServiceName, Status, Timestamp,
+};
 use raptor_planner::services::history_changes::KeptVolume;
 use raptor_planner::services::replication::volume_group;
 use raptor_planner::services::restore::{
@@ -275,12 +277,12 @@ impl RestoreOptions {
         &self,
         members: &[Member],
         apps: &AppRecords,
-    ) -> Result<Vec<String>, CommandError> {
+    ) -> Result<Vec<AppName>, CommandError> {
         if self.new_name.is_some() {
             return Ok(Vec::new());
         }
 
-        let owner_in = |app: &str| apps.get(app)?.owners.get(self.volume.as_str()).copied();
+        let owner_in = |app: &AppName| apps.get(app)?.owners.get(self.volume.as_str()).copied();
         let users = uses_of_volume(apps, &self.volume);
         let mut owners: BTreeSet<NodeId> = if users.is_empty() {
             apps.keys().filter_map(|app| owner_in(app)).collect()
@@ -338,7 +340,7 @@ impl RestoreOptions {
 }
 
 /// Returns the distinct services in `users`, as pairs of app and service name.
-fn services_of(users: &[AppVolume]) -> Vec<(String, String)> {
+fn services_of(users: &[AppVolume]) -> Vec<(AppName, ServiceName)> {
     let mut services = BTreeSet::new();
     for user in users {
         services.extend(user.services.iter().map(|service| (user.app.clone(), service.clone())));
@@ -379,7 +381,7 @@ struct PlannedRestore {
     node: Name,
     snapshot: Snapshot,
     /// The services that will restart, as pairs of app and service name.
-    services: Vec<(String, String)>,
+    services: Vec<(AppName, ServiceName)>,
     /// The description of the restore for its plan, its prompt and its journal event.
     what: String,
     /// The commands that restore the paths of a project directory which are in other snapshots.

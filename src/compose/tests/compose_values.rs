@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::ServiceSpec;
 use raptor_model::service::{HealthTest, MountSource, Runtime};
+use raptor_model::{ServiceName, ServiceSpec};
 use serde_json::Value;
 
 use crate::ParsedProject;
@@ -91,7 +91,7 @@ fn compare_service(name: &str, found: &ServiceSpec, expected: &Value) {
         .collect();
     let conditions = found.depends_on.iter().map(|(other, dependency)| {
         let condition = serde_json::to_value(dependency.condition).unwrap();
-        (other.clone(), format!("service_{}", condition.as_str().unwrap()))
+        (other.to_string(), format!("service_{}", condition.as_str().unwrap()))
     });
     assert_eq!(conditions.collect::<BTreeMap<_, _>>(), expected_conditions);
     compare_health(name, found, &expected["healthcheck"]);
@@ -116,12 +116,12 @@ fn compare_health(name: &str, found: &ServiceSpec, expected: &Value) {
 pub(super) fn compare(reading: &ParsedProject, expected: &str) {
     assert_eq!(reading.errors, []);
     let expected: Value = serde_json::from_str(expected).unwrap();
-    assert_eq!(expected["name"], reading.app.name);
+    assert_eq!(expected["name"], reading.app.name.as_str());
     let services = expected["services"].as_object().unwrap();
-    let names: BTreeSet<&String> = reading.app.services.keys().collect();
-    assert_eq!(names, services.keys().collect());
+    let names: Vec<&str> = reading.app.services.keys().map(ServiceName::as_str).collect();
+    assert_eq!(names, services.keys().collect::<Vec<_>>());
     for (name, service) in &reading.app.services {
-        compare_service(name, service, &services[name]);
+        compare_service(name, service, &services[name.as_str()]);
     }
 }
 

@@ -87,8 +87,7 @@ fn printed_file_has_the_final_values_and_means_the_same() {
 
 #[test]
 fn naming_a_service_activates_its_profile() {
-    let reading =
-        read(&ReadRequest { services: vec!["tool".to_owned()], ..request("") }, &project());
+    let reading = read(&ReadRequest { services: vec!["tool".into()], ..request("") }, &project());
     assert_eq!(reading.errors, []);
     assert!(reading.app.services.contains_key("tool"));
 }

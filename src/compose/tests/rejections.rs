@@ -221,7 +221,7 @@ fn profile_that_no_service_has_gets_a_warning() {
     assert_eq!(advice_for("debgu"), ["Did you mean `debug`?"]);
     assert!(advice_for("debug").is_empty() && advice_for("*").is_empty());
 
-    assert_eq!(accept(text).inactive, ["shell".to_owned()].into());
+    assert_eq!(accept(text).inactive, ["shell".into()].into());
 
     let files = [("compose.yaml", text), (".env", "COMPOSE_PROFILES=debgu")];
     assert_eq!(Project::new(&files).read().warnings[0].advice, "Did you mean `debug`?");

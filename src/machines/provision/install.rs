@@ -636,7 +636,7 @@ mod tests {
         let layout = installed(&root);
         let home = layout.home();
         let stores = layout.under_root("/docker/raptor-snapshots");
-        let redundant = RepositoryId { app: "shop".to_owned(), owner: key(1).node_id() };
+        let redundant = RepositoryId { app: "shop".into(), owner: key(1).node_id() };
         write(format!("{stores}/{redundant}/password"));
         symlink(&stores, format!("{home}/snapshots")).unwrap();
         write(root.join("dev/raptor-secrets-1/token"));

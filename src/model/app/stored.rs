@@ -10,6 +10,7 @@ use crate::app::{
     AppIntent, AppObservations, AppRecord, AppRecords, Attempt, AttemptFailure, DataOwnership,
     Revision, RevisionAcceptance,
 };
+use crate::app_names::{AppName, ServiceName};
 use crate::data_key::DataKey;
 use crate::migration;
 use crate::time::Timestamp;
@@ -32,7 +33,7 @@ pub struct StoredApp {
     #[serde(flatten)]
     pub ownership: DataOwnership,
     /// The replica counts that a user has set with `service scale`, by service name.
-    pub scale: BTreeMap<String, u32>,
+    pub scale: BTreeMap<ServiceName, u32>,
     /// The revisions that have become ready. The key is the time of the deploy or rollback that
     /// asked for the revision, so that a late acceptance cannot replace a newer one.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -112,12 +113,12 @@ impl AppRecord {
     /// Reads all apps, including removed apps, from the sections `apps` and `volumes` of the
     /// document. Each item is the name of an app with its JSON in that section.
     pub fn read_all(
-        apps: impl Iterator<Item = (String, String)>,
-        volumes: impl Iterator<Item = (String, String)>,
+        apps: impl Iterator<Item = (AppName, String)>,
+        volumes: impl Iterator<Item = (AppName, String)>,
     ) -> AppRecords {
-        let apps: BTreeMap<String, String> = apps.collect();
-        let volumes: BTreeMap<String, String> = volumes.collect();
-        let names: BTreeSet<&String> = apps.keys().chain(volumes.keys()).collect();
+        let apps: BTreeMap<AppName, String> = apps.collect();
+        let volumes: BTreeMap<AppName, String> = volumes.collect();
+        let names: BTreeSet<&AppName> = apps.keys().chain(volumes.keys()).collect();
 
         let mut records = AppRecords::new();
         for name in names {

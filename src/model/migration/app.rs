@@ -77,7 +77,7 @@ pub(crate) fn convert_app_fields(app: &mut Value) {
         let Some(text) = failure.as_str() else { continue };
         let named = text.split_once(": ").filter(|(service, _)| !service.contains(' '));
         let (service, reason) = named.unwrap_or(("the app", text));
-        let failure = AttemptFailure::new(service, reason.to_owned());
+        let failure = AttemptFailure::new(&service.into(), reason.to_owned());
         app["failed"][attempt] = json!(failure);
     }
 

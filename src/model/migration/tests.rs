@@ -57,7 +57,7 @@ fn old_document() -> Value {
 fn read_shop(document: &Value) -> AppRecord {
     let section = |name: &str| {
         let entries = document[name].as_object().into_iter().flatten();
-        entries.map(|(app, record)| (app.clone(), record.to_string())).collect::<Vec<_>>()
+        entries.map(|(app, record)| (app.as_str().into(), record.to_string())).collect::<Vec<_>>()
     };
     let apps = AppRecord::read_all(section("apps").into_iter(), section("volumes").into_iter());
     AppRecord::clone(&apps["shop"])
@@ -97,7 +97,7 @@ fn app_keeps_its_rollback_target_failures_and_job_runs() {
     assert_eq!((last_good, previous_good), (Some("a".into()), Some("b".into())));
     assert_eq!(failed[&intent.desired].to_string(), "web: it exited: 1");
     assert_eq!(observed.recorded_runs["init"]["1"].latest().unwrap().state.name(), "succeeded");
-    assert_eq!(intent.moved, [("web".to_owned(), node(3))].into());
+    assert_eq!(intent.moved, [("web".into(), node(3))].into());
     assert_eq!(intent.takeover.unwrap().directory, "/srv/shop");
     assert!(ownership.grantors.is_empty());
 }

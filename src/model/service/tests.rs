@@ -22,8 +22,8 @@ fn port(target: u16) -> PublishedPort {
 fn equal_content_gives_the_same_revision_and_survives_json() {
     let service = ServiceSpec { mounts: vec![volume("db")], ..ServiceSpec::default() };
     let app = AppSpec {
-        name: "shop".to_owned(),
-        services: [("db".to_owned(), service)].into(),
+        name: "shop".into(),
+        services: [("db".into(), service)].into(),
         ..AppSpec::default()
     };
     let json = app.to_canonical_json();
@@ -38,7 +38,7 @@ fn equal_content_gives_the_same_revision_and_survives_json() {
     assert_eq!(again, app);
     assert_eq!(app.revision().len(), 12);
     assert_eq!(again.revision(), app.revision());
-    assert_ne!(AppSpec { name: "other".to_owned(), ..again }.revision(), app.revision());
+    assert_ne!(AppSpec { name: "other".into(), ..again }.revision(), app.revision());
 }
 
 #[test]

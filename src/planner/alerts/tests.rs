@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use raptor_model::notification::{Notification, NotificationStatus};
-use raptor_model::{Event, EventKind, NewEvent, Problem, Reason, Subject, SubjectKind, Timestamp};
+use raptor_model::{
+    AppName, Event, EventKind, NewEvent, Problem, Reason, Subject, SubjectKind, Timestamp,
+};
 
 use super::*;
 
@@ -16,7 +18,7 @@ struct Sender {
     journal: Vec<Event>,
     is_target_up: bool,
     is_isolated: bool,
-    deploying_apps: BTreeSet<String>,
+    deploying_apps: BTreeSet<AppName>,
 }
 
 impl Sender {
@@ -243,7 +245,7 @@ fn failed_app_is_not_resolved_while_it_is_deployed_again() {
     sender
         .observe(&[Problem::new(Reason::NeverReady, [Subject::app("shop")], "never", "fix")], 100);
 
-    sender.deploying_apps.insert("shop".to_owned());
+    sender.deploying_apps.insert("shop".into());
     assert_eq!(sender.observe(&[], 300), []);
     sender.deploying_apps.clear();
     assert_eq!(sender.observe(&[], 60).len(), 1);
@@ -317,7 +319,7 @@ fn crash_loop_that_continues_after_an_outage_stays_open() {
 #[test]
 fn short_outage_in_a_long_deploy_is_not_sent() {
     let mut sender = Sender::new();
-    sender.deploying_apps.insert("shop".to_owned());
+    sender.deploying_apps.insert("shop".into());
     sender.observe(&[service_problem(Reason::ServiceDown)], 20);
     sender.observe(&[], 100);
 

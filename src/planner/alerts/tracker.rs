@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use raptor_model::event::ProblemStart;
 use raptor_model::{
-    EventDetail, EventKind, Name, NewEvent, Problem, ProblemKey, ProblemKind, Reason, Subject,
-    SubjectKind, Timestamp,
+    AppName, EventDetail, EventKind, Name, NewEvent, Problem, ProblemKey, ProblemKind, Reason,
+    Subject, SubjectKind, Timestamp,
 };
 use serde_json::json;
 
@@ -28,7 +28,7 @@ pub struct ObservedProblems {
     /// The problems that `raptor status` lists, including warnings.
     pub problems: Vec<Problem>,
     /// The apps whose deploy has neither succeeded nor failed yet.
-    pub deploying_apps: BTreeSet<String>,
+    pub deploying_apps: BTreeSet<AppName>,
     /// The name of the observing member, if so many members are unreachable from it that it may be
     /// cut off itself.
     pub isolated_observer: Option<Name>,

@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use raptor_model::display::abridged_list;
 use raptor_model::gateway::ListenerError;
-use raptor_model::{Ipv4Range, Name, Problem, Reason, Timestamp};
+use raptor_model::{AppName, Ipv4Range, Name, Problem, Reason, Timestamp};
 use serde::{Deserialize, Serialize};
 
 /// A reason why one member cannot enforce or store bans properly.
@@ -187,11 +187,11 @@ pub enum Fault {
         cause: String,
     },
     ComposeNotRestored {
-        app: String,
+        app: AppName,
         cause: String,
     },
     ComposeStillRuns {
-        app: String,
+        app: AppName,
         containers: Vec<String>,
     },
 

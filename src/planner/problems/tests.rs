@@ -145,7 +145,7 @@ fn no_remedy_ends_a_schedule_unnoticed() {
 fn job_on_an_unreachable_member_is_a_consequence_of_the_outage() {
     let lost =
         json!({"ready": 0, "tasks": [], "job": {"state": "unknown"}, "unreachable_nodes": ["c"]});
-    let blog = AppStatus { app: "blog".to_owned(), ..app("degraded", &lost) };
+    let blog = AppStatus { app: "blog".into(), ..app("degraded", &lost) };
 
     let [outage] = &problems_in_an_outage(Vec::new(), &[blog])[..] else { panic!() };
     let is_job = |problem: &Problem| problem.message.ends_with("it may still be running on c");
@@ -159,7 +159,7 @@ fn silent_engine_is_named_once_and_before_its_services() {
         "engine_problems": [MemberCondition::EngineFails(&RuntimeProblem::Hangs).on(&"c".parse().unwrap())],
     });
     let shop = app("degraded", &changes);
-    let problems = of_apps(&[AppStatus { app: "blog".to_owned(), ..shop.clone() }, shop]);
+    let problems = of_apps(&[AppStatus { app: "blog".into(), ..shop.clone() }, shop]);
     assert_eq!(kinds(&problems), ["Problem Engine"]);
     assert_eq!(
         problems[0].message,
@@ -177,7 +177,7 @@ fn silent_engine_is_named_once_and_before_its_services() {
 fn warning_of_an_engine_is_left_out_if_a_service_has_that_problem() {
     let engine = MemberCondition::EngineFails(&RuntimeProblem::Hangs).on(&"c".parse().unwrap());
     let problems = vec![engine.clone().into_warning()];
-    let blog = AppStatus { app: "blog".to_owned(), problems, ..app("ready", &json!({})) };
+    let blog = AppStatus { app: "blog".into(), problems, ..app("ready", &json!({})) };
     assert_eq!(kinds(&of_apps(std::slice::from_ref(&blog))), ["Warning Engine"]);
 
     let shop = app("ready", &json!({"engine_problems": [engine]}));
@@ -276,7 +276,7 @@ fn unrelated_problem_is_not_blamed_on_an_outage() {
     let mut crashing = task("starting");
     crashing["node"] = json!("a");
     let blog = AppStatus {
-        app: "blog".to_owned(),
+        app: "blog".into(),
         ..app("degraded", &json!({"ready": 0, "tasks": [crashing]}))
     };
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use raptor_model::service::{Replicas, Runtime, UpdateOrder};
-use raptor_model::{AppRecord, AppSpec, ImageReference, Name, ServiceSpec};
+use raptor_model::{AppRecord, AppSpec, ImageReference, Name, ServiceName, ServiceSpec};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -13,7 +13,7 @@ use crate::services::desired::service_targets;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceChange {
     /// The name of the service in the Compose file.
-    pub service: String,
+    pub service: ServiceName,
     /// Whether the service is added, updated, kept or removed.
     pub change: ChangeKind,
     /// Short descriptions of the differences, such as `image a:1 -> a:2`.
@@ -87,7 +87,7 @@ pub fn changes_with_order(
     record: &AppRecord,
     old: Option<&AppSpec>,
     new: &AppSpec,
-    jobs: &BTreeSet<String>,
+    jobs: &BTreeSet<ServiceName>,
 ) -> Vec<ServiceChange> {
     let planned = |spec: &AppSpec| service_targets(record, spec, &|_| String::new());
     let before = old.map_or_default(planned);
@@ -226,7 +226,7 @@ mod tests {
     fn app(image: &str, names: &[&str]) -> AppSpec {
         let runtime = Runtime::Docker { image: image.to_owned(), pull: PullPolicy::Missing };
         let service = ServiceSpec { runtime, ..ServiceSpec::default() };
-        let services = names.iter().map(|name| ((*name).to_owned(), service.clone())).collect();
+        let services = names.iter().map(|name| ((*name).into(), service.clone())).collect();
         AppSpec { services, ..AppSpec::default() }
     }
 
@@ -251,7 +251,7 @@ mod tests {
         let old = app("a:1", &["api", "web"]);
         let mut new = app("a:2", &["api", "web"]);
         new.services.get_mut("api").unwrap().replicas = Replicas::Count(2);
-        let scale = [("api".to_owned(), 5), ("web".to_owned(), 3)].into();
+        let scale = [("api".into(), 5), ("web".into(), 3)].into();
         let record = AppRecord { scale, ..AppRecord::default() };
 
         let found = changes_with_order(&record, Some(&old), &new, &BTreeSet::new());
@@ -263,7 +263,7 @@ mod tests {
     fn order_is_that_of_the_planner() {
         let old = app("a:1", &["db"]);
         let mut record = AppRecord::default();
-        let volume = UnnamedVolume { service: "db".to_owned(), slot: 1, target: "/d".to_owned() };
+        let volume = UnnamedVolume { service: "db".into(), slot: 1, target: "/d".to_owned() };
         record.ownership.unnamed_volumes.insert("v".to_owned(), volume);
         let details = |new: &AppSpec| {
             changes_with_order(&record, Some(&old), new, &BTreeSet::new()).remove(0).details

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raptor_model::limits::{self, ReplicaLimitError};
 use raptor_model::secret::SecretAccessError;
 use raptor_model::volume_history::PendingDeletion;
+use raptor_model::{AppName, ServiceName};
 use raptor_model::{
     AppRecord, AppRecords, Attempt, DataKey, FieldChange, MachineRecords, Member, Name, NodeId,
     Revision, SecretRecords, Timestamp,
@@ -35,7 +36,7 @@ pub use revision::{FoundData, NewRevision};
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct AppCommand {
     /// The name of the app.
-    pub app: String,
+    pub app: AppName,
     /// The user who runs the command, as `USER@HOST`.
     pub by: String,
     /// When the user ran the command. It also identifies the job runs that the command requests.
@@ -63,14 +64,14 @@ pub enum AppChange {
     /// Changes one service.
     Service {
         /// The name of the service.
-        service: String,
+        service: ServiceName,
         /// What should happen to the service.
         action: ServiceAction,
     },
     /// Stops these services for the last snapshot before a removal.
-    StopWriters(BTreeSet<String>),
+    StopWriters(BTreeSet<ServiceName>),
     /// Starts these services again, because the removal has failed.
-    ResumeWriters(BTreeSet<String>),
+    ResumeWriters(BTreeSet<ServiceName>),
     /// Removes the app.
     Remove(AppRemoval),
     /// Frees the app's ports from the `DOCKER-USER` rules of former members.
@@ -115,7 +116,7 @@ pub struct AppRemoval {
     /// The app's secrets that nothing else needs.
     pub secrets: Vec<Name>,
     /// The services of an earlier [`AppChange::StopWriters`], whose stop must not outlast the app.
-    pub stopped_writers: BTreeSet<String>,
+    pub stopped_writers: BTreeSet<ServiceName>,
 }
 
 /// The state of the cluster against which a command is checked.
@@ -136,7 +137,7 @@ pub struct CommandContext<'a> {
 }
 
 impl<'a> CommandContext<'a> {
-    fn deployed(self, app: &str) -> Result<&'a AppRecord, CommandRejection> {
+    fn deployed(self, app: &AppName) -> Result<&'a AppRecord, CommandRejection> {
         let record = self.apps.get(app).filter(|record| !record.is_removed());
         record.map(AsRef::as_ref).ok_or_else(|| CommandRejection::Removed { app: app.to_owned() })
     }
@@ -169,21 +170,21 @@ pub enum CommandRejection {
     #[error("{app} was removed")]
     Removed {
         /// The name of the app.
-        app: String,
+        app: AppName,
     },
     /// The revision belongs to another app than the command.
     #[error("a command for {app} cannot deploy a revision of {other}")]
     OtherApp {
         /// The app of the command.
-        app: String,
+        app: AppName,
         /// The app of the revision.
-        other: String,
+        other: AppName,
     },
     /// The target of a rollback has been pruned.
     #[error("{app} no longer has the revision {revision}")]
     UnknownRevision {
         /// The name of the app.
-        app: String,
+        app: AppName,
         /// The revision that the command names.
         revision: Revision,
     },
@@ -202,7 +203,7 @@ pub enum CommandRejection {
     #[error("the secret {name} does not belong to {app}")]
     ForeignSecret {
         /// The name of the app.
-        app: String,
+        app: AppName,
         /// The name of the secret.
         name: Name,
     },
@@ -253,7 +254,7 @@ pub fn plan_writes(
 
 fn change_service(
     command: &AppCommand,
-    service: &str,
+    service: &ServiceName,
     action: &ServiceAction,
     context: CommandContext<'_>,
 ) -> Result<CommandWrites, CommandRejection> {
@@ -349,7 +350,7 @@ fn remove(
 
 /// Checks that `app` may replace or delete the secret `name`.
 fn check_own_secret(
-    app: &str,
+    app: &AppName,
     name: &Name,
     secrets: &SecretRecords,
 ) -> Result<(), CommandRejection> {

@@ -5,24 +5,24 @@
 //! until the user repeats the command.
 
 use raptor_model::volume_history::PendingDeletion;
-use raptor_model::{AppRecords, Name, NodeId, Problem};
+use raptor_model::{AppName, AppRecords, Name, NodeId, Problem};
 
 use crate::problems::apps::AppCondition;
 use crate::services::volumes::volumes_of;
 
 /// Returns the volumes of the removed `app` that remain to be deleted. `apps` must include the
 /// removed apps.
-pub fn pending_deletions(apps: &AppRecords, app: &str) -> Vec<PendingDeletion> {
+pub fn pending_deletions(apps: &AppRecords, app: &AppName) -> Vec<PendingDeletion> {
     let mut pending = Vec::new();
     for (name, record) in apps {
         // A new deploy of the app cancels the deletion.
-        if name.as_str() == app && record.is_removed() {
+        if name == app && record.is_removed() {
             pending.clone_from(&record.data.pending_deletions);
         }
     }
 
     // Another app may have adopted a volume since.
-    for (other, record) in apps.iter().filter(|(other, _)| other.as_str() != app) {
+    for (other, record) in apps.iter().filter(|(other, _)| other != &app) {
         pending.retain(|deletion| {
             let is_owned = record.owners.get(deletion.name.as_str()) == Some(&deletion.node);
             let is_used = volumes_of(other, record).iter().any(|used| used.name == deletion.name);
@@ -69,7 +69,7 @@ mod tests {
         };
         let mut record = AppRecord::default();
         record.data.pending_deletions.push(deletion);
-        [("shop".to_owned(), record.into())].into()
+        [("shop".into(), record.into())].into()
     }
 
     fn problems(apps: &AppRecords) -> Vec<Problem> {
@@ -89,10 +89,7 @@ mod tests {
     fn pending_deletion_spares_a_volume_that_another_app_has_adopted() {
         let mut apps = interrupted_removal();
         let volumes = [("shop_db".into(), key(1).node_id())].into();
-        apps.insert(
-            "store".to_owned(),
-            AppRecord { owners: volumes, ..AppRecord::default() }.into(),
-        );
+        apps.insert("store".into(), AppRecord { owners: volumes, ..AppRecord::default() }.into());
 
         assert!(problems(&apps).is_empty());
     }

@@ -10,8 +10,9 @@ use raptor_model::limits::ReplicaLimitError;
 use raptor_model::sections::APPS_SECTION;
 use raptor_model::service::{Mount, Replicas};
 use raptor_model::{
-    AppRecord, AppRecords, AppSpec, Attempt, DataKey, DeployRecord, FieldChange, MachineRecords,
-    Member, NodeId, Revision, RevisionAcceptance, StoredSpec, Timestamp, limits,
+    AppName, AppRecord, AppRecords, AppSpec, Attempt, DataKey, DeployRecord, FieldChange,
+    MachineRecords, Member, NodeId, Revision, RevisionAcceptance, ServiceName, StoredSpec,
+    Timestamp, limits,
 };
 
 use crate::app_fields::{IntentFields, ObservedFields, OwnershipFields, app_record};
@@ -36,7 +37,7 @@ pub fn attempt_name(record: Option<&AppRecord>, revision: &Revision) -> Attempt 
 /// `json` is the specification of the attempt's revision. It is written even if the document has
 /// it, because another member may have pruned it concurrently.
 pub fn desired_attempt_changes(
-    app: &str,
+    app: &AppName,
     record: Option<&AppRecord>,
     attempt: &Attempt,
     json: &str,
@@ -80,7 +81,7 @@ pub fn deploy_changes(
     node: NodeId,
     deploy: &DeployRecord,
 ) -> (Attempt, Vec<FieldChange>) {
-    let app = spec.name.as_str();
+    let app = &spec.name;
     let revision = spec.revision();
     let attempt = attempt_name(record, &revision);
     let mut discarded_scale = record.map_or_default(AppRecord::scale_of_last_good);
@@ -130,7 +131,7 @@ pub fn check_replica_limits(change: &FieldChange) -> Result<(), ReplicaLimitErro
     if field == "scale"
         && let Ok(count) = serde_json::from_str(json.as_str())
     {
-        return limits::check_replica_count(key, count);
+        return limits::check_replica_count(&key.as_str().into(), count);
     }
     if field == "revisions"
         && let Ok(stored) = serde_json::from_str::<StoredSpec>(json.as_str())
@@ -173,7 +174,7 @@ pub fn repeated_deploy_changes(
 /// The entry's key is the time of the deploy command, not the time at which the revision became
 /// ready. An old deploy that becomes ready late on an isolated member therefore does not displace
 /// newer deploys.
-pub fn acceptance_change(app: &str, record: &AppRecord, revision: &Revision) -> FieldChange {
+pub fn acceptance_change(app: &AppName, record: &AppRecord, revision: &Revision) -> FieldChange {
     let asked_at =
         record.intent.deploys.get(&record.intent.desired).map_or_default(|deploy| deploy.at);
     ObservedFields(app).accepted().entry(&acceptance_time(record, asked_at)).set(revision)
@@ -183,7 +184,7 @@ pub fn acceptance_change(app: &str, record: &AppRecord, revision: &Revision) -> 
 /// good revision. Returns `None` otherwise. The command must write this itself, because no
 /// coordinator would record the same revision again.
 fn reacceptance_change(
-    app: &str,
+    app: &AppName,
     record: &AppRecord,
     revision: &Revision,
     now: Timestamp,
@@ -208,14 +209,14 @@ fn acceptance_time(record: &AppRecord, asked_at: Timestamp) -> Timestamp {
 
 /// Returns whether a deploy of `spec` discards the number of replicas that a user has set for
 /// `service`.
-pub fn resets_scale(spec: &AppSpec, service: &str) -> bool {
+pub fn resets_scale(spec: &AppSpec, service: &ServiceName) -> bool {
     spec.services.get(service).is_none_or(|service| service.replicas != Replicas::Unset)
 }
 
 /// Returns the changes that delete the manually set replica counts which a deploy of `spec`
 /// discards.
 fn scale_changes(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<FieldChange> {
-    let mut services: BTreeSet<&String> = spec.services.keys().collect();
+    let mut services: BTreeSet<&ServiceName> = spec.services.keys().collect();
     services.extend(record.into_iter().flat_map(|record| record.scale.keys()));
     services.retain(|service| resets_scale(spec, service));
     services
@@ -231,7 +232,11 @@ fn scale_changes(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<FieldChange>
 ///
 /// Send them as a separate write. The document keeps a write that contains a deletion forever, and
 /// would otherwise keep the deploy's data with it.
-pub fn revision_pruning_changes(app: &str, record: &AppRecord, new: &Revision) -> Vec<FieldChange> {
+pub fn revision_pruning_changes(
+    app: &AppName,
+    record: &AppRecord,
+    new: &Revision,
+) -> Vec<FieldChange> {
     let mut kept: BTreeSet<&Revision> = record.current_revisions().collect();
     kept.extend(record.previous_good.iter().chain([new]));
 
@@ -261,7 +266,7 @@ pub fn revision_pruning_changes(app: &str, record: &AppRecord, new: &Revision) -
 /// Returns the changes that remove an app but keep the histories of its volumes. `filled` names
 /// the volumes that exist on some member and are not known to be empty.
 pub fn removal_changes(
-    app: &str,
+    app: &AppName,
     apps: &AppRecords,
     filled: &BTreeSet<String>,
     now: Timestamp,
@@ -289,7 +294,7 @@ pub fn change_to_record_leftover_data(
     machines: &MachineRecords,
     node: NodeId,
     name: &str,
-    app: &str,
+    app: &AppName,
 ) -> Option<FieldChange> {
     let (request_id, _) = machines.iter().find(|(_, machine)| machine.node == Some(node))?;
     Some(fields::machine(*request_id).left_data().entry(name).set(app))
@@ -310,7 +315,7 @@ pub fn running_spec(record: &AppRecord) -> Option<&AppSpec> {
 pub fn merge_selected_services<'n>(
     old: Option<&AppSpec>,
     new: &AppSpec,
-    only: &'n [String],
+    only: &'n [ServiceName],
 ) -> Result<AppSpec, &'n str> {
     if only.is_empty() {
         return Ok(new.clone());
@@ -338,8 +343,8 @@ pub fn merge_selected_services<'n>(
 pub fn keep_inactive_services(
     spec: &mut AppSpec,
     old: &AppSpec,
-    inactive: &BTreeSet<String>,
-) -> BTreeSet<String> {
+    inactive: &BTreeSet<ServiceName>,
+) -> BTreeSet<ServiceName> {
     let mut kept = BTreeSet::new();
     for (name, service) in old.services.iter().filter(|(name, _)| inactive.contains(*name)) {
         for key in service.mounts.iter().filter_map(Mount::volume) {
@@ -361,7 +366,11 @@ pub fn keep_inactive_services(
 /// Returns the changes that store `plan` in the app's record. The plan says on which members the
 /// app's volumes and host paths were found before the deploy, and which Compose project the app
 /// takes over.
-pub fn data_location_changes(app: &str, record: &AppRecord, plan: &DataPlan) -> Vec<FieldChange> {
+pub fn data_location_changes(
+    app: &AppName,
+    record: &AppRecord,
+    plan: &DataPlan,
+) -> Vec<FieldChange> {
     let history = HistoryChangeBuilder { app, record };
     let mut changes = Vec::new();
     for (key, node) in &plan.volumes {
@@ -414,13 +423,13 @@ mod tests {
                 replicas: Replicas::Count(count),
                 ..Default::default()
             };
-            let services = ["web", "db"].map(|name| (name.to_owned(), service.clone()));
+            let services = ["web", "db"].map(|name| (name.into(), service.clone()));
             AppSpec { services: services.into(), ..AppSpec::default() }
         };
-        let chosen = merge_selected_services(Some(&app(1)), &app(2), &["web".to_owned()]).unwrap();
+        let chosen = merge_selected_services(Some(&app(1)), &app(2), &["web".into()]).unwrap();
         assert_eq!(chosen.services["web"].replicas, Replicas::Count(2));
         assert_eq!(chosen.services["db"].replicas, Replicas::Count(1));
-        assert_eq!(merge_selected_services(None, &app(2), &["wbe".to_owned()]).err(), Some("wbe"));
+        assert_eq!(merge_selected_services(None, &app(2), &["wbe".into()]).err(), Some("wbe"));
     }
 
     #[test]
@@ -434,12 +443,12 @@ mod tests {
             ..AppRecord::default()
         };
         let plan = |is_new| DataPlan { host_paths: path(is_new), ..DataPlan::default() };
-        assert_eq!(data_location_changes("shop", &record, &plan(true)), []);
-        let cleared = OwnershipFields("shop")
+        assert_eq!(data_location_changes(&"shop".into(), &record, &plan(true)), []);
+        let cleared = OwnershipFields(&"shop".into())
             .host_paths()
             .entry("/srv/a.b")
             .set_all(&HostPathRecord::default());
-        assert_eq!(data_location_changes("shop", &record, &plan(false)), [cleared]);
+        assert_eq!(data_location_changes(&"shop".into(), &record, &plan(false)), [cleared]);
     }
 
     #[test]
@@ -454,10 +463,10 @@ mod tests {
 
     #[test]
     fn number_in_the_file_replaces_the_one_set_by_hand() {
-        let mut spec = AppSpec { name: "shop".to_owned(), ..AppSpec::default() };
-        spec.services.insert("web".to_owned(), raptor_model::ServiceSpec::default());
+        let mut spec = AppSpec { name: "shop".into(), ..AppSpec::default() };
+        spec.services.insert("web".into(), raptor_model::ServiceSpec::default());
         let node = key(1).node_id();
-        let scale = [("web".to_owned(), 3)].into();
+        let scale = [("web".into(), 3)].into();
         let record = AppRecord {
             intent: AppIntent { node: Some(node), ..AppIntent::default() },
             scale,
@@ -466,7 +475,7 @@ mod tests {
         let unset = |spec: &AppSpec| {
             let deploy = DeployRecord::new(String::new(), raptor_model::Timestamp::default(), None);
             let (_, changes) = deploy_changes(Some(&record), spec, node, &deploy);
-            changes.contains(&IntentFields("shop").scale().entry("web").unset())
+            changes.contains(&IntentFields(&"shop".into()).scale().entry("web").unset())
         };
         assert!(!unset(&spec));
         spec.services.get_mut("web").unwrap().replicas = Replicas::Count(2);
@@ -485,11 +494,8 @@ mod tests {
         let active = app(serde_json::json!({"services": {"web": {}}}));
 
         let mut spec = active.clone();
-        let inactive = ["monitor", "never-deployed"].map(str::to_owned).into();
-        assert_eq!(
-            keep_inactive_services(&mut spec, &old, &inactive),
-            ["monitor".to_owned()].into()
-        );
+        let inactive = ["monitor", "never-deployed"].map(ServiceName::from).into();
+        assert_eq!(keep_inactive_services(&mut spec, &old, &inactive), ["monitor".into()].into());
         assert_eq!(spec, old);
 
         let mut spec = active.clone();

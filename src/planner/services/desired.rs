@@ -11,7 +11,7 @@ use raptor_model::service::{
     LifecycleCommand, Mount, MountSource, Placement, PublishedPort, Replicas, RestartCondition,
     RestartPolicy, Runtime, SECRET_REFERENCE, ServiceSpec, UpdateOrder, UpdatePolicy,
 };
-use raptor_model::{AppRecord, DataKey, Fingerprint, NodeId};
+use raptor_model::{AppRecord, DataKey, Fingerprint, NodeId, ServiceName};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
@@ -44,7 +44,7 @@ pub fn with_pre_start_jobs(spec: &AppSpec) -> AppSpec {
         let needs = service.depends_on.clone();
         let mut last = None;
         for (index, command) in std::mem::take(&mut service.pre_start).iter().enumerate() {
-            let job = format!("{name}.pre-start-{}", index + 1);
+            let job = ServiceName::from(format!("{name}.pre-start-{}", index + 1));
             let mut task = pre_start_job(service, command);
             if task.images().next() != service.images().next() {
                 inherit_architectures(&mut task, services);
@@ -70,22 +70,22 @@ fn completion_dependency() -> Dependency {
 
 /// Returns whether `service` names a job that [`with_pre_start_jobs`] has made from a `pre_start`
 /// command.
-pub fn is_pre_start(service: &str) -> bool {
+pub fn is_pre_start(service: &ServiceName) -> bool {
     service.contains(".pre-start-")
 }
 
 /// Returns the service to which a `pre_start` job belongs, such as `db` for `db.pre-start-1`.
 ///
 /// Any other name is returned unchanged.
-pub fn owning_service(service: &str) -> &str {
-    service.split_once(".pre-start-").map_or(service, |(owner, _)| owner)
+pub fn owning_service(service: &ServiceName) -> ServiceName {
+    service.split_once(".pre-start-").map_or(service.as_str(), |(owner, _)| owner).into()
 }
 
 /// Returns why the service `name` is a job, or `None` if it is a long-running server or does not
 /// exist.
 ///
 /// `spec` must be the result of [`with_pre_start_jobs`].
-pub fn job_kind(app: &AppRecord, spec: &AppSpec, name: &str) -> Option<JobKind> {
+pub fn job_kind(app: &AppRecord, spec: &AppSpec, name: &ServiceName) -> Option<JobKind> {
     let dependents: Vec<&Dependency> =
         spec.services.values().filter_map(|other| other.depends_on.get(name)).collect();
     classify_job(app, name, spec.services.get(name)?, &dependents)
@@ -95,7 +95,7 @@ pub fn job_kind(app: &AppRecord, spec: &AppSpec, name: &str) -> Option<JobKind> 
 /// dependencies on it.
 fn classify_job(
     app: &AppRecord,
-    name: &str,
+    name: &ServiceName,
     service: &ServiceSpec,
     dependents: &[&Dependency],
 ) -> Option<JobKind> {
@@ -121,7 +121,7 @@ fn classify_job(
 ///
 /// A service that has listened on a port is a server, even if the Compose file names no ports. Such
 /// a server also exits with status 0 when somebody stops it.
-fn may_be_job(app: &AppRecord, name: &str, service: &ServiceSpec) -> bool {
+fn may_be_job(app: &AppRecord, name: &ServiceName, service: &ServiceSpec) -> bool {
     !is_server(service) && !has_listened(app, name, service)
 }
 
@@ -142,7 +142,7 @@ fn is_server(service: &ServiceSpec) -> bool {
 }
 
 /// Returns whether a task with the same command has been seen listening on a port.
-fn has_listened(app: &AppRecord, name: &str, service: &ServiceSpec) -> bool {
+fn has_listened(app: &AppRecord, name: &ServiceName, service: &ServiceSpec) -> bool {
     app.observed.servers.get(name).is_some_and(|hash| command_hash(service).as_ref() == Some(hash))
 }
 
@@ -182,7 +182,7 @@ fn pre_start_job(service: &ServiceSpec, command: &LifecycleCommand) -> ServiceSp
 
 /// Gives a `pre_start` `job` that runs the built image of one of `services` the other images of that
 /// build, and keeps the job on members that have one of their architectures.
-fn inherit_architectures(job: &mut ServiceSpec, services: &BTreeMap<String, ServiceSpec>) {
+fn inherit_architectures(job: &mut ServiceSpec, services: &BTreeMap<ServiceName, ServiceSpec>) {
     let image = job.images().next();
     let mut built = services.values().filter(|service| service.build.is_some());
     let Some(source) = built.find(|service| service.images().next() == image) else { return };
@@ -206,8 +206,8 @@ pub fn service_targets(
     app: &AppRecord,
     spec: &AppSpec,
     secret_version: &dyn Fn(&str) -> String,
-) -> BTreeMap<String, ServiceTarget> {
-    let mut dependents_by_service: BTreeMap<&String, Vec<&Dependency>> = BTreeMap::new();
+) -> BTreeMap<ServiceName, ServiceTarget> {
+    let mut dependents_by_service: BTreeMap<&ServiceName, Vec<&Dependency>> = BTreeMap::new();
     for (name, dependency) in spec.services.values().flat_map(|service| &service.depends_on) {
         dependents_by_service.entry(name).or_default().push(dependency);
     }
@@ -283,7 +283,7 @@ fn volumes_from(service: &ServiceSpec) -> Option<VolumesFrom> {
 }
 
 /// Returns true if an old task of the service must stop before its successor starts.
-pub fn stops_first(app: &AppRecord, name: &str, service: &ServiceSpec) -> bool {
+pub fn stops_first(app: &AppRecord, name: &ServiceName, service: &ServiceSpec) -> bool {
     service.update_order() == UpdateOrder::StopFirst
         || (service.update.order.is_none() && !unnamed_volumes(app, name, service).is_empty())
 }
@@ -292,7 +292,7 @@ pub fn stops_first(app: &AppRecord, name: &str, service: &ServiceSpec) -> bool {
 /// the service now mounts something else at its path.
 fn unnamed_volumes(
     app: &AppRecord,
-    name: &str,
+    name: &ServiceName,
     service: &ServiceSpec,
 ) -> BTreeMap<u32, BTreeSet<DataKey>> {
     let is_unnamed = |mount: &Mount| {
@@ -337,7 +337,7 @@ fn failure_action(service: &ServiceSpec, dependents: &[&Dependency]) -> FailureA
 ///
 /// A number from `service scale` overrides the Compose file. `deploy` removes that number if the
 /// file has one.
-fn replicas(app: &AppRecord, name: &str, service: &ServiceSpec) -> u32 {
+fn replicas(app: &AppRecord, name: &ServiceName, service: &ServiceSpec) -> u32 {
     if app.is_stopped(name) {
         return 0;
     }
@@ -356,13 +356,13 @@ fn replicas(app: &AppRecord, name: &str, service: &ServiceSpec) -> u32 {
 pub fn fingerprint(
     app: &AppRecord,
     spec: &AppSpec,
-    name: &str,
+    name: &ServiceName,
     secret_version: &dyn Fn(&str) -> String,
 ) -> Fingerprint {
     let restarted_with =
         spec.services.get(name).into_iter().flat_map(|service| &service.depends_on);
     let restarted_with = restarted_with.filter(|(_, dependency)| dependency.restart);
-    let names = std::iter::once(name).chain(restarted_with.map(|(other, _)| other.as_str()));
+    let names = std::iter::once(name).chain(restarted_with.map(|(other, _)| other));
     let contents: Vec<Value> =
         names.map(|name| fingerprint_input(app, spec, name, secret_version)).collect();
     digest(&Value::from(contents)).into()
@@ -386,7 +386,7 @@ fn digest(value: &Value) -> String {
 fn fingerprint_input(
     app: &AppRecord,
     spec: &AppSpec,
-    name: &str,
+    name: &ServiceName,
     secret_version: &dyn Fn(&str) -> String,
 ) -> Value {
     let Some(service) = spec.services.get(name) else { return Value::Null };
@@ -435,7 +435,12 @@ fn fingerprint_input(
 ///
 /// A read-only path ties the service to the written paths that it overlaps. The read-only path
 /// itself is not returned, because every path in the app's record counts as written.
-fn binds(app: &AppRecord, spec: &AppSpec, name: &str, service: &ServiceSpec) -> BTreeSet<DataKey> {
+fn binds(
+    app: &AppRecord,
+    spec: &AppSpec,
+    name: &ServiceName,
+    service: &ServiceSpec,
+) -> BTreeSet<DataKey> {
     let mut binds = BTreeSet::new();
     for mount in &service.mounts {
         let Some(key) = mounted_data(spec, mount) else { continue };
@@ -453,7 +458,7 @@ fn binds(app: &AppRecord, spec: &AppSpec, name: &str, service: &ServiceSpec) -> 
 
     // This comes last, so that a volume with the service's name still counts as data.
     if service.exclusive {
-        binds.insert(DataKey::ExclusiveService(name.to_owned()));
+        binds.insert(DataKey::ExclusiveService(name.to_string()));
     }
     binds
 }
@@ -478,7 +483,7 @@ pub(super) fn written_ownership_keys(spec: &AppSpec, service: &ServiceSpec) -> V
 
 /// Returns the resources that a task occupies: the data that it writes, its host ports, and its
 /// exclusive right to run.
-fn holds(spec: &AppSpec, name: &str, service: &ServiceSpec) -> BTreeSet<HostResource> {
+fn holds(spec: &AppSpec, name: &ServiceName, service: &ServiceSpec) -> BTreeSet<HostResource> {
     let data = written_ownership_keys(spec, service).into_iter();
     let mut resources: BTreeSet<HostResource> = data.map(HostResource::Data).collect();
 
@@ -497,7 +502,7 @@ fn holds(spec: &AppSpec, name: &str, service: &ServiceSpec) -> BTreeSet<HostReso
 
 fn needs(spec: &AppSpec, service: &ServiceSpec) -> Vec<ServiceDependency> {
     let known = service.depends_on.iter().filter(|(name, _)| spec.services.contains_key(*name));
-    let need = |(name, dependency): (&String, &Dependency)| ServiceDependency {
+    let need = |(name, dependency): (&ServiceName, &Dependency)| ServiceDependency {
         service: name.clone(),
         condition: match dependency.condition {
             DependencyCondition::Started => Condition::Started,
@@ -548,7 +553,7 @@ mod tests {
         serde_json::from_value(json!({"name": "shop", "services": services})).unwrap()
     }
 
-    fn targets(record: &AppRecord, spec: &AppSpec) -> BTreeMap<String, ServiceTarget> {
+    fn targets(record: &AppRecord, spec: &AppSpec) -> BTreeMap<ServiceName, ServiceTarget> {
         service_targets(record, spec, &|_| String::new())
     }
 
@@ -583,7 +588,7 @@ mod tests {
         let with_tool = LifecycleCommand { image: Some("tool".into()), ..Default::default() };
         web.pre_start = vec![LifecycleCommand::default(), with_tool];
         let services = [("a", built("shared")), ("tool", built("tool")), ("web", web.clone())];
-        let services = services.map(|(name, service)| (name.to_owned(), service)).into();
+        let services = services.map(|(name, service)| (name.into(), service)).into();
 
         let spec = with_pre_start_jobs(&AppSpec { services, ..AppSpec::default() });
         assert_eq!(spec.services["web.pre-start-1"].other_images, web.other_images);
@@ -612,7 +617,7 @@ mod tests {
     #[test]
     fn stored_scale_above_the_limit_is_ignored() {
         let mut record = AppRecord::default();
-        record.scale.insert("web".to_owned(), 4_000_000_000);
+        record.scale.insert("web".into(), 4_000_000_000);
         assert_eq!(targets(&record, &app(&json!({"web": {}})))["web"].replicas, 1);
     }
 

@@ -17,8 +17,8 @@ use std::fmt;
 
 use raptor_model::snapshot::{RepositoryId, RepositoryReport, Snapshot};
 use raptor_model::{
-    AppRecord, AppRecords, DataKey, MachineAccess, MachineRecord, MachineRecords, Name, NodeId,
-    Timestamp,
+    AppName, AppRecord, AppRecords, DataKey, MachineAccess, MachineRecord, MachineRecords, Name,
+    NodeId, Timestamp,
 };
 use serde::{Deserialize, Serialize};
 
@@ -91,7 +91,7 @@ impl EvacuationPlan {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrphanedApp {
     /// The name of the app.
-    pub app: String,
+    pub app: AppName,
     /// The removed member that owns the volumes.
     pub owner: NodeId,
     /// The volume to name in `volume recover`, which also recovers the app's other volumes of this
@@ -253,7 +253,7 @@ impl Departure {
     /// Returns whether the files of a volume still exist after the removal.
     ///
     /// A machine that was added with `raptor slave` keeps its volumes.
-    fn original_survives(&self, app: &str, volume: &str) -> bool {
+    fn original_survives(&self, app: &AppName, volume: &str) -> bool {
         let Some(record) = self.apps.get(app) else { return false };
         record.owners.iter().any(|(key, owner)| {
             let is_added = self.machines.values().any(|machine| {
@@ -290,9 +290,9 @@ impl Departure {
         moves.filter(|planned| self.stays(planned.target))
     }
 
-    fn is_moved(&self, app: &str, source: NodeId, volume: &str) -> bool {
+    fn is_moved(&self, app: &AppName, source: NodeId, volume: &str) -> bool {
         self.moves().any(|planned| {
-            planned.app == app && planned.source == source && planned.volumes.contains(volume)
+            planned.app == *app && planned.source == source && planned.volumes.contains(volume)
         })
     }
 
@@ -302,9 +302,9 @@ impl Departure {
 
     /// Returns the undamaged snapshots that `owner` has taken of `app`, and that remain after the
     /// removal.
-    fn staying_snapshots(&self, app: &str, owner: NodeId) -> impl Iterator<Item = &Snapshot> {
+    fn staying_snapshots(&self, app: &AppName, owner: NodeId) -> impl Iterator<Item = &Snapshot> {
         self.staying_repositories()
-            .filter(move |repository| repository.id.app == app && repository.id.owner == owner)
+            .filter(move |repository| repository.id.app == *app && repository.id.owner == owner)
             .flat_map(|repository| &repository.snapshots)
             .filter(|snapshot| !snapshot.is_damaged)
     }
@@ -342,7 +342,7 @@ impl Departure {
 /// them.
 ///
 /// Only the fields that [`latest_copy`] needs are set.
-fn kept_volumes(app: &str, record: &AppRecord) -> Vec<AppVolume> {
+fn kept_volumes(app: &AppName, record: &AppRecord) -> Vec<AppVolume> {
     let mounted = volumes_of(app, record);
     let is_kept = |key: &DataKey| {
         key.can_have_snapshots()
@@ -372,10 +372,10 @@ struct LeavingMember<'a> {
 }
 
 impl<'a> LeavingMember<'a> {
-    fn record_loss(&mut self, app: Option<&str>, data: &str, reason: LossReason) {
+    fn record_loss(&mut self, app: Option<&AppName>, data: &str, reason: LossReason) {
         self.losses.insert(Loss {
             member: self.name.clone(),
-            app: app.map(str::to_owned),
+            app: app.cloned(),
             data: data.to_owned(),
             reason,
         });
@@ -390,7 +390,7 @@ impl<'a> LeavingMember<'a> {
         self.departure.machines.values().filter(move |machine| machine.node == Some(node))
     }
 
-    fn owned_data(&self, app: &str, record: &AppRecord) -> Vec<String> {
+    fn owned_data(&self, app: &AppName, record: &AppRecord) -> Vec<String> {
         let owned =
             app_data_locations(app, record).into_iter().filter(|(owner, _)| *owner == self.node);
         owned.map(|(_, name)| name).collect()
@@ -414,7 +414,7 @@ impl<'a> LeavingMember<'a> {
                 machine.rest.get(MODULE_DATA_KEY).and_then(|module| module.as_str())
             {
                 let why = "raptor does not manage the data of modules".to_owned();
-                self.record_loss(Some(module), "volumes", LossReason::Unmovable { why });
+                self.record_loss(Some(&module.into()), "volumes", LossReason::Unmovable { why });
             }
         }
     }
@@ -426,7 +426,7 @@ impl<'a> LeavingMember<'a> {
         listing.is_some_and(|listing| !listing.is_complete && !listing.contains(name))
     }
 
-    fn loss_reason(&self, app: &str, record: &AppRecord, name: &str) -> LossReason {
+    fn loss_reason(&self, app: &AppName, record: &AppRecord, name: &str) -> LossReason {
         let unmovable = |why: &str| LossReason::Unmovable { why: why.to_owned() };
         if !self.is_reachable() {
             return LossReason::Unreachable;
@@ -467,7 +467,7 @@ impl<'a> LeavingMember<'a> {
             self.record_loss(None, "unknown volumes", LossReason::Unlisted);
         }
 
-        let mut unused = BTreeMap::<String, Option<&str>>::new();
+        let mut unused = BTreeMap::<String, Option<&AppName>>::new();
         for volume in listing.iter().flat_map(|listing| &listing.found) {
             if !volume.is_empty && !is_internal_volume(&volume.name) {
                 unused.insert(volume.name.clone(), None);

@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use raptor_model::exposure::{MemberNetwork, OpenPorts, PortConsent, Scope, is_public};
 use raptor_model::service::PublishedPort;
-use raptor_model::{AppRecord, AppSpec, NodeId};
+use raptor_model::{AppRecord, AppSpec, NodeId, ServiceName};
 
 use crate::certificates::is_private_host;
 
@@ -36,7 +36,7 @@ impl<'a> ExposureContext<'a> {
     /// Builds the context for `service` on the member `node` from the app's record.
     pub fn of(
         record: &'a AppRecord,
-        service: &str,
+        service: &ServiceName,
         node: NodeId,
         network: &'a MemberNetwork,
     ) -> Self {
@@ -180,10 +180,10 @@ pub fn find_port_conflict<'a>(
     old: Option<&AppSpec>,
     spec: &'a AppSpec,
     apps: &[&AppSpec],
-) -> Option<(&'a str, String, String)> {
+) -> Option<(&'a ServiceName, String, String)> {
     let others = apps.iter().filter(|other| other.name != spec.name);
     ports(spec).find_map(|(service, port)| {
-        let is_rival = |(_, other): &(&str, &PublishedPort)| needs_same_socket(port, other);
+        let is_rival = |(_, other): &(&ServiceName, &PublishedPort)| needs_same_socket(port, other);
         let (app, (other, held)) =
             others.clone().find_map(|app| Some((app, ports(app).find(is_rival)?)))?;
 
@@ -204,7 +204,7 @@ pub struct DuplicatePort<'a> {
     /// The port, as in `8080/tcp`.
     pub port: String,
     /// The names of the two services, in alphabetical order.
-    pub services: [&'a str; 2],
+    pub services: [&'a ServiceName; 2],
 }
 
 /// Finds a port that two services of `spec` publish. A service with `replicas: 0` counts too,
@@ -212,7 +212,7 @@ pub struct DuplicatePort<'a> {
 pub fn find_duplicate_port(spec: &AppSpec) -> Option<DuplicatePort<'_>> {
     // Only ports with the same number are compared, because a service may publish thousands of
     // ports.
-    let mut by_number: BTreeMap<u16, Vec<(&str, &PublishedPort)>> = BTreeMap::new();
+    let mut by_number: BTreeMap<u16, Vec<(&ServiceName, &PublishedPort)>> = BTreeMap::new();
     for (service, port) in ports(spec) {
         let Some(number) = port.published else { continue };
         let earlier = by_number.entry(number).or_default();
@@ -227,9 +227,9 @@ pub fn find_duplicate_port(spec: &AppSpec) -> Option<DuplicatePort<'_>> {
     None
 }
 
-fn ports(app: &AppSpec) -> impl Iterator<Item = (&str, &PublishedPort)> {
+fn ports(app: &AppSpec) -> impl Iterator<Item = (&ServiceName, &PublishedPort)> {
     let services = app.services.iter();
-    services.flat_map(|(name, service)| service.ports.iter().map(|port| (name.as_str(), port)))
+    services.flat_map(|(name, service)| service.ports.iter().map(move |port| (name, port)))
 }
 
 /// Returns whether two ports certainly conflict on some member. Returns `false` if that depends on
@@ -274,9 +274,9 @@ fn needs_same_socket(one: &PublishedPort, other: &PublishedPort) -> bool {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ExposurePlan {
     /// The ports that are open after the deploy, by service name.
-    pub open: BTreeMap<String, Vec<OpenPorts>>,
+    pub open: BTreeMap<ServiceName, Vec<OpenPorts>>,
     /// The entries of [`raptor_model::AppIntent::public_ports`] that change, by service and member.
-    pub consents: BTreeMap<(String, NodeId), PortConsent>,
+    pub consents: BTreeMap<(ServiceName, NodeId), PortConsent>,
     /// The public ports to which the user must consent, such as `db 5432/tcp on b (203.0.113.5)`.
     pub questions: Vec<String>,
 }

@@ -9,7 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::snapshot::{RepositoryId, Snapshot, SnapshotKind};
 use raptor_model::volume_history::{DataOrigin, Generation, VolumeHistory};
-use raptor_model::{AppRecord, AppRecords, DataKey, Name, NodeId, Problem, Subject, Timestamp};
+use raptor_model::{
+    AppName, AppRecord, AppRecords, DataKey, Name, NodeId, Problem, Subject, Timestamp,
+};
 
 use crate::problems::volumes::VolumeCondition;
 use crate::services::replication::volume_groups;
@@ -21,7 +23,7 @@ use crate::services::volumes::{
 /// has checked yet whether it has writes that the current data lacks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Leftover<'a> {
-    app: &'a str,
+    app: &'a AppName,
     record: &'a AppRecord,
     /// The volume's key in [`raptor_model::AppRecord::owners`].
     pub key: &'a DataKey,
@@ -36,7 +38,7 @@ pub struct Leftover<'a> {
 }
 
 /// Returns the unchecked files that former owners have of an app's volumes, on all members.
-pub fn leftovers<'a>(app: &'a str, record: &'a AppRecord) -> Vec<Leftover<'a>> {
+pub fn leftovers<'a>(app: &'a AppName, record: &'a AppRecord) -> Vec<Leftover<'a>> {
     let mut found = Vec::new();
     for (key, history) in &record.data.histories {
         let Some(current) = history.current() else { continue };
@@ -81,14 +83,18 @@ pub fn leftovers<'a>(app: &'a str, record: &'a AppRecord) -> Vec<Leftover<'a>> {
 }
 
 /// Returns the unchecked files that `member` has as a former owner of an app's volumes.
-pub fn leftovers_on<'a>(app: &'a str, record: &'a AppRecord, member: NodeId) -> Vec<Leftover<'a>> {
+pub fn leftovers_on<'a>(
+    app: &'a AppName,
+    record: &'a AppRecord,
+    member: NodeId,
+) -> Vec<Leftover<'a>> {
     let mut found = leftovers(app, record);
     found.retain(|leftover| leftover.generation.owner == member);
     found
 }
 
 /// Returns whether `member` has an unchecked old copy ([`Leftover`]) of one of the app's volumes.
-pub(crate) fn has_leftover(app: &str, record: &AppRecord, member: NodeId) -> bool {
+pub(crate) fn has_leftover(app: &AppName, record: &AppRecord, member: NodeId) -> bool {
     !leftovers_on(app, record, member).is_empty()
 }
 
@@ -100,7 +106,7 @@ struct ForkedVolume {
     holder: NodeId,
 }
 
-fn forked_volumes(app: &str, record: &AppRecord) -> Vec<ForkedVolume> {
+fn forked_volumes(app: &AppName, record: &AppRecord) -> Vec<ForkedVolume> {
     let mut found = Vec::new();
     for (key, history) in &record.data.histories {
         for generation in history.generations.values() {
@@ -126,7 +132,7 @@ fn forked_volumes(app: &str, record: &AppRecord) -> Vec<ForkedVolume> {
 /// Either those writes have not been saved as a separate snapshot (a fork) yet, or the member that
 /// stores that snapshot is unreachable.
 pub fn volumes_needing_fork(
-    app: &str,
+    app: &AppName,
     record: &AppRecord,
     member: NodeId,
     is_reachable: impl Fn(NodeId) -> bool,
@@ -287,7 +293,7 @@ pub fn lost_fork_problems(
 
 /// Returns whether a user has restored every volume of `fork`, and the app still continues from
 /// that data.
-pub fn is_fork_restored(app: &str, record: &AppRecord, fork: &Snapshot) -> bool {
+pub fn is_fork_restored(app: &AppName, record: &AppRecord, fork: &Snapshot) -> bool {
     fork.volumes.keys().all(|volume| {
         let keys: Vec<&DataKey> =
             record.owners.keys().filter(|key| data_name(app, key) == *volume).collect();

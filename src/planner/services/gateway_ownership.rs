@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::gateway::{Ownership, VolumeOwner};
 use raptor_model::service::Replicas;
-use raptor_model::{AppRecord, AppSpec, DataKey, NodeId, TaskId};
+use raptor_model::{AppName, AppRecord, AppSpec, DataKey, NodeId, ServiceName, TaskId};
 
 use crate::services::volumes::data_keys;
 
 /// Returns the owner of each volume of an app, as in [`Ownership::volumes`].
-pub fn volume_owners(app: &str, record: &AppRecord) -> BTreeMap<String, VolumeOwner> {
+pub fn volume_owners(app: &AppName, record: &AppRecord) -> BTreeMap<String, VolumeOwner> {
     let mut owners = BTreeMap::new();
     for (key, member) in &record.owners {
         let Some(generation) = record.volume_generation(key) else { continue };
@@ -50,7 +50,7 @@ pub fn add_task(
 ) {
     let unnamed = record.ownership.unnamed_volumes.iter();
     let unnamed = unnamed
-        .filter(|(_, volume)| volume.service == task.service() && volume.slot == task.slot());
+        .filter(|(_, volume)| volume.service == *task.service() && volume.slot == task.slot());
     let mut keys = shared_keys(record, spec, task.service());
     keys.extend(unnamed.map(|(name, _)| DataKey::Volume(name.clone())));
 
@@ -63,7 +63,7 @@ pub fn add_task(
 }
 
 /// Returns the ownership keys of the data that all replicas of `service` mount.
-fn shared_keys(record: &AppRecord, spec: &AppSpec, service: &str) -> Vec<DataKey> {
+fn shared_keys(record: &AppRecord, spec: &AppSpec, service: &ServiceName) -> Vec<DataKey> {
     // A global service has separate data on each member.
     let service = spec.services.get(service).filter(|service| service.replicas != Replicas::Global);
     let mut keys = service.map_or_else(Vec::new, |service| data_keys(spec, service));
@@ -80,10 +80,14 @@ fn former_owners(record: &AppRecord, key: &DataKey) -> BTreeSet<NodeId> {
 }
 
 /// Returns the members on which every task of `service` would use outdated data.
-fn former_owners_of_service(record: &AppRecord, spec: &AppSpec, service: &str) -> BTreeSet<NodeId> {
+fn former_owners_of_service(
+    record: &AppRecord,
+    spec: &AppSpec,
+    service: &ServiceName,
+) -> BTreeSet<NodeId> {
     let unnamed = record.ownership.unnamed_volumes.iter();
     let unnamed = unnamed
-        .filter(|(_, volume)| volume.service == service)
+        .filter(|(_, volume)| volume.service == *service)
         .map(|(name, _)| DataKey::Volume(name.clone()));
     let mut members: BTreeSet<NodeId> =
         unnamed.clone().flat_map(|key| former_owners(record, &key)).collect();
@@ -141,13 +145,13 @@ mod tests {
             ServiceSpec { mounts: vec![mount], replicas, ..ServiceSpec::default() }
         };
         let services = [
-            ("db".to_owned(), service(false, Replicas::Count(1))),
-            ("report".to_owned(), service(true, Replicas::Count(1))),
-            ("agent".to_owned(), service(false, Replicas::Global)),
-            ("web".to_owned(), ServiceSpec::default()),
+            ("db".into(), service(false, Replicas::Count(1))),
+            ("report".into(), service(true, Replicas::Count(1))),
+            ("agent".into(), service(false, Replicas::Global)),
+            ("web".into(), ServiceSpec::default()),
         ];
         AppSpec {
-            name: "shop".to_owned(),
+            name: "shop".into(),
             services: services.into(),
             volumes: [("data".to_owned(), VolumeSpec::default())].into(),
             ..AppSpec::default()
@@ -181,7 +185,7 @@ mod tests {
     fn anonymous_volume_concerns_only_its_replica() {
         let mut record = record(&[("first", &[1, 3]), ("second", &[1]), ("third", &[2, 3])]);
         for (slot, name) in (1..).zip(["first", "second", "third"]) {
-            let volume = UnnamedVolume { service: "web".to_owned(), slot, target: "/x".to_owned() };
+            let volume = UnnamedVolume { service: "web".into(), slot, target: "/x".to_owned() };
             record.ownership.unnamed_volumes.insert(name.to_owned(), volume);
         }
 

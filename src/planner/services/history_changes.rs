@@ -9,7 +9,8 @@ use raptor_model::volume_history::{
     DataOrigin, ForkCheck, Generation, KeptSnapshots, PendingDeletion, RestoredFork, VolumeHistory,
 };
 use raptor_model::{
-    AppRecord, AppRecords, DataKey, FieldChange, FieldPath, MachineRecords, NodeId, Timestamp,
+    AppName, AppRecord, AppRecords, DataKey, FieldChange, FieldPath, MachineRecords, NodeId,
+    Timestamp,
 };
 use serde_json::{Value, json};
 
@@ -26,7 +27,7 @@ use crate::services::volumes::{app_volumes, data_name, histories_of};
 #[derive(Debug, Clone, Copy)]
 pub struct HistoryChangeBuilder<'a> {
     /// The app's name.
-    pub app: &'a str,
+    pub app: &'a AppName,
     /// The app's current record in the document.
     pub record: &'a AppRecord,
 }
@@ -218,7 +219,7 @@ impl HistoryChangeBuilder<'_> {
     }
 
     fn path(self, keys: &[&str]) -> FieldPath {
-        let root = FieldPath::root().join(VOLUME_HISTORIES_SECTION).join(self.app);
+        let root = FieldPath::root().join(VOLUME_HISTORIES_SECTION).join(self.app.as_str());
         keys.iter().fold(root, |path, key| path.join(*key))
     }
 
@@ -232,7 +233,7 @@ impl HistoryChangeBuilder<'_> {
 ///
 /// The other app's history would otherwise point to an outdated volume once `app` moves. `apps`
 /// includes the removed apps.
-pub fn adoption_changes(app: &str, apps: &AppRecords, plan: &DataPlan) -> Vec<FieldChange> {
+pub fn adoption_changes(app: &AppName, apps: &AppRecords, plan: &DataPlan) -> Vec<FieldChange> {
     let used = app_volumes(apps);
     let mut changes = Vec::new();
     for (key, node) in plan.volumes.iter().filter(|(key, _)| matches!(key, DataKey::Volume(_))) {

@@ -8,7 +8,8 @@ use raptor_model::gateway::ListenerReport;
 use raptor_model::service::PortProtocol;
 use raptor_model::snapshot::MemberReplicationReport;
 use raptor_model::{
-    ErrorWithAdvice, Fingerprint, Name, Revision, SchedulingStamp, TaskId, UnnamedVolume,
+    AppName, ErrorWithAdvice, Fingerprint, Name, Revision, SchedulingStamp, ServiceName, TaskId,
+    UnnamedVolume,
 };
 use serde::{Deserialize, Serialize};
 
@@ -143,9 +144,9 @@ pub struct MemberTask {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FetchOrder {
     /// The name of the task's app.
-    pub app: String,
+    pub app: AppName,
     /// The name of the task's service.
-    pub service: String,
+    pub service: ServiceName,
     /// The task's replica number within the service.
     pub slot: u32,
     /// The revision that specifies the task.
@@ -178,9 +179,9 @@ pub enum TaskAction {
     /// hash of its configuration).
     Start {
         /// The name of the task's app.
-        app: String,
+        app: AppName,
         /// The name of the task's service.
-        service: String,
+        service: ServiceName,
         /// The task's replica number within the service.
         slot: u32,
         /// The highest sequence number that a task of this replica has had on any member.

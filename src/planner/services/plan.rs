@@ -28,7 +28,7 @@ mod volumes_from;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::{Attempt, AttemptFailure, DataKey, NodeId, Revision};
+use raptor_model::{AppName, Attempt, AttemptFailure, DataKey, NodeId, Revision, ServiceName};
 use serde::{Deserialize, Serialize};
 
 use crate::services::plan::fetches::FetchGate;
@@ -70,7 +70,7 @@ pub enum Step {
     /// Downloads the image and the files for a task while its predecessor still runs.
     Fetch {
         /// The service of the future task.
-        service: String,
+        service: ServiceName,
         /// The replica number of the future task, starting at 1.
         slot: u32,
         /// The revision that names the image and the files.
@@ -81,7 +81,7 @@ pub enum Step {
     /// Creates a task and starts it.
     Start {
         /// The service of the new task.
-        service: String,
+        service: ServiceName,
         /// The replica number of the new task within its service, starting at 1.
         slot: u32,
         /// The revision that defines the new task.
@@ -156,7 +156,7 @@ impl Step {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct BlockedService {
     /// The name of the service within its app.
-    pub service: String,
+    pub service: ServiceName,
     /// An explanation for the user, such as `waits until db is ready`.
     pub reason: String,
 }
@@ -175,7 +175,7 @@ pub struct ServicePlan {
     /// The members that reserve memory and ports for replicas which are about to move, by service
     /// and slot.
     #[serde(skip)]
-    pub reservations: BTreeMap<(String, u32), NodeId>,
+    pub reservations: BTreeMap<(ServiceName, u32), NodeId>,
     /// The job runs that begin or have changed. They must be in the document before the steps are
     /// performed.
     #[serde(skip)]
@@ -183,22 +183,22 @@ pub struct ServicePlan {
     /// The entries of [`AppView::moves`] that must be removed from the document, with their
     /// outcomes.
     #[serde(skip)]
-    pub ended_moves: BTreeMap<String, MoveOutcome>,
+    pub ended_moves: BTreeMap<ServiceName, MoveOutcome>,
     /// The services that have turned out to be jobs, because all their tasks have exited with
     /// status 0.
-    pub observed_jobs: BTreeSet<String>,
+    pub observed_jobs: BTreeSet<ServiceName>,
     /// The services with several replicas on one host, of which another member could take one.
-    pub uneven: BTreeSet<String>,
+    pub uneven: BTreeSet<ServiceName>,
     /// The services that cannot make progress now. A service may appear with several reasons.
     pub waiting: Vec<BlockedService>,
     /// The services that have not reached their desired state yet.
     #[serde(skip)]
-    pub incomplete: BTreeSet<String>,
+    pub incomplete: BTreeSet<ServiceName>,
     /// Whether the app is changing, and within its deadline. Only [`round::plan_round`] sets this.
     #[serde(skip)]
     pub pace: Pace,
     /// The number of tasks that each service must have.
-    pub replicas: BTreeMap<String, u32>,
+    pub replicas: BTreeMap<ServiceName, u32>,
     /// Whether all tasks of the revision are ready, and no other task takes requests.
     pub is_complete: bool,
     /// Whether the revision can be accepted. Unlike `is_complete`, this ignores services that
@@ -287,7 +287,7 @@ pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
 fn plan_service<'a>(
     tasks: &TaskIndex<'a>,
     members: &'a MemberViews,
-    (name, target): (&'a String, &'a ServiceTarget),
+    (name, target): (&'a ServiceName, &'a ServiceTarget),
     may_start: bool,
     placer: &mut Placer<'a>,
     gate: &mut FetchGate<'a>,
@@ -378,7 +378,7 @@ fn plan_resumes(view: &AppView, plan: &mut ServicePlan) {
 /// nothing.
 fn plan_removed(
     view: &AppView,
-    services: &BTreeMap<String, ServiceTarget>,
+    services: &BTreeMap<ServiceName, ServiceTarget>,
     plan: &mut ServicePlan,
 ) {
     let is_ready = plan.is_settled;
@@ -406,14 +406,14 @@ fn plan_removed(
 /// prepares that data.
 fn blocking_tasks<'a>(
     tasks: &TaskIndex<'a>,
-    name: &str,
+    name: &ServiceName,
     target: &ServiceTarget,
 ) -> Vec<&'a TaskView> {
     let view = tasks.view;
     let is_holder = |task: &&TaskView| {
         let gives_way = view.service(&task.service).is_none_or(|own| {
             let awaits = |need: &ServiceDependency| {
-                need.service == name && need.condition == Condition::Completed
+                need.service == *name && need.condition == Condition::Completed
             };
             own.is_stop_first && own.needs.iter().any(awaits)
         });
@@ -447,9 +447,9 @@ fn is_met(need: &ServiceDependency, view: &AppView) -> bool {
 /// Each plan accounts for the tasks of the other apps, and for those that earlier plans start.
 /// `members` must have no load yet.
 pub fn plan_all(
-    views: &BTreeMap<String, AppView>,
+    views: &BTreeMap<AppName, AppView>,
     members: &MemberViews,
-) -> BTreeMap<String, ServicePlan> {
+) -> BTreeMap<AppName, ServicePlan> {
     let mut members = members_with_load(members, views.values());
     let mut plans = BTreeMap::new();
     for (name, view) in views {
@@ -483,7 +483,11 @@ pub fn members_with_load<'a>(
     members
 }
 
-fn add_load(members: &mut MemberViews, view: &AppView, replicas: &BTreeMap<(&str, u32), NodeId>) {
+fn add_load(
+    members: &mut MemberViews,
+    view: &AppView,
+    replicas: &BTreeMap<(&ServiceName, u32), NodeId>,
+) {
     for ((service, _), node) in replicas {
         let Some(member) = members.get_mut(node) else { continue };
         member.tasks += 1;
@@ -494,7 +498,7 @@ fn add_load(members: &mut MemberViews, view: &AppView, replicas: &BTreeMap<(&str
 fn remove_load(
     members: &mut MemberViews,
     view: &AppView,
-    replicas: &BTreeMap<(&str, u32), NodeId>,
+    replicas: &BTreeMap<(&ServiceName, u32), NodeId>,
 ) {
     for ((service, _), node) in replicas {
         let Some(member) = members.get_mut(node) else { continue };

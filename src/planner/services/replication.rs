@@ -19,7 +19,7 @@ use std::time::Duration;
 use raptor_model::service::{MountSource, Replicas};
 use raptor_model::snapshot::{RepositoryReport, Snapshot, SnapshotPolicy};
 use raptor_model::volume_history::{Generation, VolumeHistory};
-use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId};
+use raptor_model::{AppName, AppRecord, AppRecords, AppSpec, NodeId, ServiceName};
 
 use crate::services::volumes::{AppVolume, histories_of, project_volume_name, volumes_of};
 
@@ -68,7 +68,7 @@ const UPLOAD_TIME: Duration = Duration::from_secs(20);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VolumeGroup {
     /// The name of the app.
-    pub app: String,
+    pub app: AppName,
     /// The member that has the current data and takes the snapshots.
     pub owner: NodeId,
     /// The volumes in the group. There is at least one.
@@ -78,7 +78,7 @@ pub struct VolumeGroup {
 }
 
 impl VolumeGroup {
-    fn empty(app: &str, owner: NodeId) -> Self {
+    fn empty(app: &AppName, owner: NodeId) -> Self {
         Self { app: app.to_owned(), owner, volumes: Vec::new(), policies: Vec::new() }
     }
 
@@ -110,7 +110,7 @@ impl VolumeGroup {
     }
 
     /// Returns the names of the services that mount any volume of the group.
-    pub fn services(&self) -> BTreeSet<&String> {
+    pub fn services(&self) -> BTreeSet<&ServiceName> {
         self.volumes.iter().flat_map(|volume| &volume.services).collect()
     }
 }
@@ -195,7 +195,7 @@ pub fn copy_exclusions_by_name(spec: &AppSpec) -> BTreeMap<String, Option<&'stat
 
 /// Groups the replicated volumes of an app by their owner. Volumes that have no owner yet are left
 /// out.
-pub fn volume_groups(app: &str, record: &AppRecord) -> Vec<VolumeGroup> {
+pub fn volume_groups(app: &AppName, record: &AppRecord) -> Vec<VolumeGroup> {
     if record.owners.is_empty() {
         return Vec::new();
     }
@@ -211,7 +211,7 @@ pub fn volume_groups(app: &str, record: &AppRecord) -> Vec<VolumeGroup> {
 }
 
 /// Returns the replicated volumes of an app on `owner`, or `None` if that member owns none.
-pub fn volume_group(app: &str, record: &AppRecord, owner: NodeId) -> Option<VolumeGroup> {
+pub fn volume_group(app: &AppName, record: &AppRecord, owner: NodeId) -> Option<VolumeGroup> {
     volume_groups(app, record).into_iter().find(|group| group.owner == owner)
 }
 
@@ -227,8 +227,8 @@ pub fn current_epoch(record: &AppRecord, volume: &AppVolume) -> u64 {
 ///
 /// `names` are the volumes that the service's task on `node` mounts.
 pub fn has_volume_moved_away(
-    (app, record): (&str, &AppRecord),
-    (service, names): (&str, &[String]),
+    (app, record): (&AppName, &AppRecord),
+    (service, names): (&ServiceName, &[String]),
     node: NodeId,
 ) -> bool {
     record.data.histories.values().any(|history| history.generations.len() > 1)
@@ -250,7 +250,7 @@ fn generations<'a>(
 }
 
 /// Returns the volumes of an app that `node` once owned, and that another member owns now.
-pub fn formerly_owned_volumes(app: &str, record: &AppRecord, node: NodeId) -> Vec<AppVolume> {
+pub fn formerly_owned_volumes(app: &AppName, record: &AppRecord, node: NodeId) -> Vec<AppVolume> {
     let volumes = volumes_of(app, record);
     let is_lost = |volume: &&AppVolume| {
         volume.node.is_some()

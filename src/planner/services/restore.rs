@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use raptor_model::snapshot::{RepositoryId, Snapshot};
-use raptor_model::{DataKey, NodeId};
+use raptor_model::{AppName, DataKey, NodeId};
 use serde::{Deserialize, Serialize};
 
 /// Restores volumes for a user, and then records the new owner of each volume that no app uses. The
@@ -23,7 +23,7 @@ pub struct RestoreSnapshots {
     /// The member on which to restore the volumes.
     pub node: NodeId,
     /// The app to which the volumes belong.
-    pub app: String,
+    pub app: AppName,
     /// The volumes to restore. A project directory appears once for each snapshot that provides
     /// some of its paths.
     pub volumes: Vec<VolumeRestore>,

@@ -6,7 +6,8 @@ use raptor_model::exposure::OpenPorts;
 use raptor_model::gateway::ListenerError;
 use raptor_model::snapshot::VolumeProtectionStatus;
 use raptor_model::{
-    Attempt, JobState, Name, Problem, Revision, ServiceSpec, Severity, Subject, TaskId, Timestamp,
+    AppName, Attempt, JobState, Name, Problem, Revision, ServiceName, ServiceSpec, Severity,
+    Subject, TaskId, Timestamp,
 };
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +22,7 @@ pub const ANY_ADDRESS: &str = "0.0.0.0";
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct AppStatus {
     /// The app's name.
-    pub app: String,
+    pub app: AppName,
     /// The members that run the app's tasks.
     pub nodes: Vec<Name>,
     /// The most recently requested deploy attempt: a revision, or `REVISION.N` if that revision is
@@ -42,7 +43,7 @@ pub struct AppStatus {
     pub error: Option<String>,
     /// The service that caused the desired attempt to fail.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub failed_service: Option<String>,
+    pub failed_service: Option<ServiceName>,
     /// Whether the desired attempt has failed because no member could run that service.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_no_member: bool,
@@ -64,7 +65,7 @@ pub struct AppStatus {
 impl AppStatus {
     /// Describes the services that are down, or returns `None` if there are none. Only the services
     /// in `only` count, unless it is empty.
-    pub fn describe_down_services(&self, only: &[String]) -> Option<String> {
+    pub fn describe_down_services(&self, only: &[ServiceName]) -> Option<String> {
         let mut causes = Vec::new();
         for service in self.services.iter().filter(|service| service.is_down()) {
             if only.is_empty() || only.contains(&service.service) {
@@ -136,7 +137,7 @@ pub enum AppState {
 pub struct AppReports {
     /// The report of each app by name, from the last scheduling round in which the coordinator was
     /// able to make a plan.
-    pub by_app: BTreeMap<String, AppReport>,
+    pub by_app: BTreeMap<AppName, AppReport>,
     /// True if the coordinator has been waiting for a member for some seconds. `by_app` is from
     /// before that wait.
     pub is_outdated: bool,
@@ -173,7 +174,7 @@ pub struct AppReport {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ServiceReport {
     /// The service's name within its app.
-    pub service: String,
+    pub service: ServiceName,
     /// The numbers of ready and desired tasks, or `None` while the coordinator does not respond. In
     /// JSON, `ready` and `replicas` are then `null`.
     #[serde(flatten, with = "nullable_counts")]

@@ -15,8 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use raptor_model::manifest::{ProjectPath, project_paths};
 use raptor_model::service::{Mount, MountSource, Replicas, Runtime, paths_overlap};
 use raptor_model::{
-    AppRecord, AppRecords, AppSpec, DataKey, HostPathRecord, Labels, MemberAttributes, Name,
-    NodeId, Purpose, Role, ServiceSpec, Takeover, UnnamedVolume,
+    AppName, AppRecord, AppRecords, AppSpec, DataKey, HostPathRecord, Labels, MemberAttributes,
+    Name, NodeId, Purpose, Role, ServiceName, ServiceSpec, Takeover, UnnamedVolume,
 };
 use serde::{Deserialize, Serialize};
 
@@ -33,7 +33,7 @@ pub use writers::{SharedWrites, shared_writes_after_scaling, shared_writes_of_re
 #[serde(default)]
 pub struct Survey {
     /// The name of the app to deploy.
-    pub app: String,
+    pub app: AppName,
     /// The volumes and paths to look for, by their keys in
     /// [`raptor_model::AppRecord::owners`].
     pub data: BTreeMap<String, DataKind>,
@@ -192,7 +192,7 @@ pub struct Container {
     /// Whether the container runs now, as opposed to being stopped.
     pub is_running: bool,
     /// The container's Compose service, or an empty string if Compose did not create it.
-    pub service: String,
+    pub service: ServiceName,
     /// The replica number that Compose gave the container, or 0 if Compose did not create it.
     pub number: u32,
     /// The volumes and host paths that the container mounts.
@@ -426,10 +426,14 @@ pub fn plan_data(input: &DataPlanInput<'_>) -> DataPlan {
 
 /// Returns the ownership keys of the volumes and paths that the tasks of `service` write, including
 /// unnamed volumes.
-pub fn written_data_keys(spec: &AppSpec, record: &AppRecord, service: &str) -> Vec<DataKey> {
+pub fn written_data_keys(
+    spec: &AppSpec,
+    record: &AppRecord,
+    service: &ServiceName,
+) -> Vec<DataKey> {
     let Some(own) = spec.services.get(service) else { return Vec::new() };
     let unnamed =
-        record.ownership.unnamed_volumes.iter().filter(|(_, volume)| volume.service == service);
+        record.ownership.unnamed_volumes.iter().filter(|(_, volume)| volume.service == *service);
     written_ownership_keys(spec, own)
         .into_iter()
         .chain(unnamed.map(|(name, _)| DataKey::Volume(name.clone())))

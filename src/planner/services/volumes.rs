@@ -9,8 +9,8 @@ use raptor_model::service::{Mount, MountSource, Replicas, Runtime, VolumeSpec, p
 use raptor_model::shell::quote_for_hint;
 use raptor_model::volume_history::{DataOrigin, VolumeHistory};
 use raptor_model::{
-    AppRecord, AppRecords, AppSpec, Attempt, ClusterId, DataKey, MachineRecords, NodeId, Revision,
-    ServiceSpec, TaskSpec, UnnamedVolume,
+    AppName, AppRecord, AppRecords, AppSpec, Attempt, ClusterId, DataKey, MachineRecords, NodeId,
+    Revision, ServiceName, ServiceSpec, TaskSpec, UnnamedVolume,
 };
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -27,9 +27,9 @@ const NAME_DIGEST_BYTES: usize = 6;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AppVolume {
     /// The name of the app.
-    pub app: String,
+    pub app: AppName,
     /// The services that mount the volume.
-    pub services: Vec<String>,
+    pub services: Vec<ServiceName>,
     /// The volume's key in the Compose file, or an empty string for an unnamed volume or the
     /// project directory.
     pub key: String,
@@ -50,7 +50,7 @@ pub struct AppVolume {
 
 /// Returns `APP.project`, the name of the volume with the paths of an app's project directory that
 /// services write.
-pub fn project_volume_name(app: &str) -> String {
+pub fn project_volume_name(app: &AppName) -> String {
     format!("{app}.project")
 }
 
@@ -68,7 +68,7 @@ pub fn restore_marker_name(name: &str) -> String {
 }
 
 /// Returns the volume name or the absolute path that `key` stands for.
-pub fn data_name(app: &str, key: &DataKey) -> String {
+pub fn data_name(app: &AppName, key: &DataKey) -> String {
     if key.is_project_path() { project_volume_name(app) } else { key.to_string() }
 }
 
@@ -101,7 +101,7 @@ pub fn app_volumes(apps: &AppRecords) -> Vec<AppVolume> {
 
 /// Returns the volumes in the running and desired revisions of one app, with one entry for each
 /// member that has one.
-pub fn volumes_of(app: &str, record: &AppRecord) -> Vec<AppVolume> {
+pub fn volumes_of(app: &AppName, record: &AppRecord) -> Vec<AppVolume> {
     let mut found: Vec<AppVolume> = Vec::new();
     let of_app = record.current_specs().flat_map(|spec| {
         spec.services.keys().flat_map(move |name| service_volumes(app, record, spec, name))
@@ -123,7 +123,12 @@ pub fn volumes_of(app: &str, record: &AppRecord) -> Vec<AppVolume> {
     found
 }
 
-fn service_volumes(app: &str, record: &AppRecord, spec: &AppSpec, name: &str) -> Vec<AppVolume> {
+fn service_volumes(
+    app: &AppName,
+    record: &AppRecord,
+    spec: &AppSpec,
+    name: &ServiceName,
+) -> Vec<AppVolume> {
     let Some(service) = spec.services.get(name) else { return Vec::new() };
     let is_written = |key: &&DataKey| {
         project_paths(service)
@@ -132,7 +137,7 @@ fn service_volumes(app: &str, record: &AppRecord, spec: &AppSpec, name: &str) ->
     let written =
         record.owners.keys().chain(record.ownership.global_volumes.keys()).filter(is_written);
     let unnamed =
-        record.ownership.unnamed_volumes.iter().filter(|(_, volume)| volume.service == name);
+        record.ownership.unnamed_volumes.iter().filter(|(_, volume)| volume.service == *name);
     let unnamed = unnamed.map(|(name, _)| DataKey::Volume(name.clone()));
     let keyless = unnamed.chain(written.cloned()).map(|key| ("", key));
     let named = service.mounts.iter().filter_map(Mount::volume);
@@ -167,7 +172,7 @@ fn service_volumes(app: &str, record: &AppRecord, spec: &AppSpec, name: &str) ->
 /// Returns the histories of the volume `name`. A project directory has a history for each written
 /// path.
 pub fn histories_of<'a>(
-    app: &'a str,
+    app: &'a AppName,
     record: &'a AppRecord,
     name: &'a str,
 ) -> impl Iterator<Item = &'a VolumeHistory> {
@@ -209,7 +214,7 @@ pub fn classify_unused_volume(apps: &AppRecords, name: &str, node: NodeId) -> Op
 /// that name must continue with the data.
 ///
 /// `is_empty` says that the owner has reported the volume as empty or missing.
-pub fn outlives_app(apps: &AppRecords, app: &str, key: &DataKey, is_empty: bool) -> bool {
+pub fn outlives_app(apps: &AppRecords, app: &AppName, key: &DataKey, is_empty: bool) -> bool {
     let Some(record) = apps.get(app) else { return false };
     let Some(current) = record.volume_generation(key) else { return false };
     if !key.can_have_snapshots() {
@@ -219,7 +224,7 @@ pub fn outlives_app(apps: &AppRecords, app: &str, key: &DataKey, is_empty: bool)
     // The history of a shared volume continues with the app that stays.
     let is_shared = |other: &AppVolume| {
         let history = apps[&other.app].data.histories.get(key);
-        other.app != app
+        other.app != *app
             && other.name == key.as_str()
             && history.is_some_and(|history| history.was_ever_owned_by(current.owner))
     };
@@ -251,7 +256,7 @@ pub fn outlives_app(apps: &AppRecords, app: &str, key: &DataKey, is_empty: bool)
 }
 
 /// Returns the member and the name of each volume and written path that an app has or once had.
-pub fn app_data_locations(app: &str, record: &AppRecord) -> BTreeSet<(NodeId, String)> {
+pub fn app_data_locations(app: &AppName, record: &AppRecord) -> BTreeSet<(NodeId, String)> {
     let pinned = record.owners.iter().filter(|(key, _)| !key.is_exclusive_service());
     let global = record.ownership.global_volumes.iter();
     let global = global.flat_map(|(key, nodes)| nodes.iter().map(move |node| (key, node)));
@@ -264,10 +269,10 @@ pub fn app_data_locations(app: &str, record: &AppRecord) -> BTreeSet<(NodeId, St
 /// `app` there.
 pub fn occupying_app<'a>(
     apps: &'a AppRecords,
-    app: &str,
+    app: &AppName,
     name: &str,
     node: NodeId,
-) -> Option<&'a String> {
+) -> Option<&'a AppName> {
     let data = (node, name.to_owned());
     apps.iter()
         .find(|(other, record)| *other != app && app_data_locations(other, record).contains(&data))
@@ -292,7 +297,7 @@ pub fn driver_change_error(name: &str, wants_docker: bool) -> String {
 struct RemovedAppData<'a> {
     node: NodeId,
     name: &'a String,
-    app: &'a String,
+    app: &'a AppName,
 }
 
 fn left_data(machines: &MachineRecords) -> impl Iterator<Item = RemovedAppData<'_>> {
@@ -304,7 +309,7 @@ fn left_data(machines: &MachineRecords) -> impl Iterator<Item = RemovedAppData<'
 
 /// Returns the member and the name of all data that the document lists outside the record of `app`.
 pub fn other_apps_and_leftover_data(
-    app: &str,
+    app: &AppName,
     apps: &AppRecords,
     machines: &MachineRecords,
 ) -> BTreeSet<(NodeId, String)> {
@@ -372,7 +377,7 @@ pub fn name_unnamed_volumes(spec: &mut TaskSpec, record: &AppRecord, image_volum
     }
 
     // A `pre_start` command works on the volumes of its service.
-    let service = owning_service(spec.id.service());
+    let service = &owning_service(spec.id.service());
     let owner = record.spec(&spec.revision).and_then(|app| app.services.get(service));
     let is_global = owner.unwrap_or(&spec.service).replicas == Replicas::Global;
     let app = spec.id.app();
@@ -395,7 +400,7 @@ pub fn name_unnamed_volumes(spec: &mut TaskSpec, record: &AppRecord, image_volum
 /// recorded.
 pub fn unnamed_volume_name(
     cluster: ClusterId,
-    app: &str,
+    app: &AppName,
     record: &AppRecord,
     volume: &UnnamedVolume,
 ) -> String {
@@ -410,7 +415,7 @@ pub fn unnamed_volume_name(
 
 /// Returns whether `name` has the form of a name that [`generate_name`] gives to an unnamed volume of
 /// `service`.
-pub(super) fn is_generated_name(name: &str, app: &str, service: &str) -> bool {
+pub(super) fn is_generated_name(name: &str, app: &AppName, service: &ServiceName) -> bool {
     let Some(rest) = name.strip_prefix(&format!("{app}_{service}_")) else { return false };
     let Some((_, digest)) = rest.rsplit_once('_') else { return false };
     rest.starts_with(|letter: char| letter.is_ascii_digit())
@@ -419,7 +424,7 @@ pub(super) fn is_generated_name(name: &str, app: &str, service: &str) -> bool {
 
 /// Generates a volume name such as `shop_db_1_data_5f0c9a3e12bd`. `origin` distinguishes apps of
 /// the same name.
-fn generate_name(app: &str, volume: &UnnamedVolume, origin: &str) -> String {
+fn generate_name(app: &AppName, volume: &UnnamedVolume, origin: &str) -> String {
     let UnnamedVolume { service, slot, target } = volume;
     let last = target.rsplit('/').next().unwrap_or_default();
     let is_plain = |letter: &char| letter.is_ascii_alphanumeric() || "_.-".contains(*letter);
@@ -444,12 +449,12 @@ mod tests {
             read_only: false,
             options: Vec::new(),
         };
-        let mut spec = AppSpec { name: "shop".to_owned(), ..AppSpec::default() };
+        let mut spec = AppSpec { name: "shop".into(), ..AppSpec::default() };
         let db = ServiceSpec { mounts: vec![mount("db"), mount("")], ..ServiceSpec::default() };
-        spec.services.insert("db".to_owned(), db);
+        spec.services.insert("db".into(), db);
         let web = ServiceSpec { mounts: vec![mount("media")], ..ServiceSpec::default() };
-        spec.services.insert("web".to_owned(), web.clone());
-        spec.services.insert("worker".to_owned(), web);
+        spec.services.insert("web".into(), web.clone());
+        spec.services.insert("worker".into(), web);
         let media =
             VolumeSpec { name: Some("photos".to_owned()), external: true, ..VolumeSpec::default() };
         spec.volumes.insert("media".to_owned(), media);
@@ -465,7 +470,7 @@ mod tests {
             owners: [("shop_db".into(), other), ("photos".into(), one)].into(),
             ..AppRecord::default()
         };
-        let found = app_volumes(&[("shop".to_owned(), record.into())].into());
+        let found = app_volumes(&[("shop".into(), record.into())].into());
         let found: Vec<_> = found
             .iter()
             .map(|volume| (volume.name.as_str(), volume.services.join(" "), volume.node))
@@ -513,8 +518,7 @@ mod tests {
         assert_eq!(names("shop.db.1.1", &global, &record), names("shop.db.2.1", &global, &record));
 
         record.data.app_removed_at = Some(Timestamp::from_millis(1));
-        let taken =
-            UnnamedVolume { service: "db".to_owned(), slot: 1, target: "/var/db".to_owned() };
+        let taken = UnnamedVolume { service: "db".into(), slot: 1, target: "/var/db".to_owned() };
         record.ownership.unnamed_volumes.insert("98b7c7".to_owned(), taken);
         let later = names("shop.db.1.1", &service, &record);
         assert_ne!(later[0], first[0]);
@@ -540,8 +544,8 @@ mod tests {
                 },
             ),
         ];
-        let services = services.map(|(name, service)| (name.to_owned(), service)).into();
-        let spec = AppSpec { name: "shop".to_owned(), services, ..AppSpec::default() };
+        let services = services.map(|(name, service)| (name.into(), service)).into();
+        let spec = AppSpec { name: "shop".into(), services, ..AppSpec::default() };
         let ledger = DataKey::ExclusiveService("ledger".to_owned());
         let owners = [("./data".into(), one), ("/srv".into(), one), (ledger, three)];
         let record = AppRecord {
@@ -557,7 +561,7 @@ mod tests {
             owners: owners.into(),
             ..AppRecord::default()
         };
-        let apps: AppRecords = [("shop".to_owned(), record.into())].into();
+        let apps: AppRecords = [("shop".into(), record.into())].into();
         let data = describe_data_by_member(&apps, &MachineRecords::new());
         assert_eq!(data[&one], "/srv of shop, shop.project of shop, shop_logs of shop");
         assert_eq!(data[&two], "shop_logs of shop");

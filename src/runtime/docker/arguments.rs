@@ -8,7 +8,7 @@ use raptor_model::service::{
     HealthTest, Mount, MountSource, NetworkMode, NetworkSpec, RestartCondition, RestartPolicy,
     SecretMount,
 };
-use raptor_model::{ClusterId, NodeId, TaskSpec};
+use raptor_model::{AppName, ClusterId, NodeId, TaskSpec};
 use raptor_sys::engine_profile::EngineProfile;
 use raptor_sys::error::SystemError;
 use raptor_sys::systemd::TASK_SLICE;
@@ -76,7 +76,7 @@ pub(super) fn container_name(spec_id: &raptor_model::TaskId, node: &NodeId) -> S
 
 pub(super) fn app_network(
     cluster: ClusterId,
-    app: &str,
+    app: &AppName,
     networks: &BTreeMap<String, NetworkSpec>,
     key: &str,
 ) -> AppNetwork {
@@ -118,7 +118,7 @@ pub(super) fn dns_aliases<'a>(spec: &'a TaskSpec, network: &str) -> Vec<&'a str>
     if spec.id.is_one_off() {
         return Vec::new();
     }
-    let service = [spec.id.service()].into_iter();
+    let service = [spec.id.service().as_str()].into_iter();
     service.chain(spec.service.aliases_in(network)).collect()
 }
 
@@ -223,8 +223,8 @@ fn own_labels(spec: &TaskSpec, node: &NodeId, readiness: &ReadinessCheck) -> Vec
         (READINESS_LABEL, readiness),
         (UNNAMED_VOLUMES_LABEL, json!(spec.unnamed_volumes).to_string()),
         ("raptor.cluster", spec.cluster.to_string()),
-        ("raptor.app", spec.id.app().to_owned()),
-        ("raptor.service", spec.id.service().to_owned()),
+        ("raptor.app", spec.id.app().to_string()),
+        ("raptor.service", spec.id.service().to_string()),
         ("raptor.slot", spec.id.slot().to_string()),
     ];
     own.map(|(key, value)| format!("--label={key}={value}")).into()
@@ -455,7 +455,7 @@ fn volume_fields(spec: &TaskSpec, key: &str, subpath: Option<&str>) -> Vec<Strin
 fn volume_labels(spec: &TaskSpec, key: &str) -> [(&'static str, String); 3] {
     [
         ("raptor.cluster", spec.cluster.to_string()),
-        ("raptor.app", spec.id.app().to_owned()),
+        ("raptor.app", spec.id.app().to_string()),
         ("raptor.volume", key.to_owned()),
     ]
 }

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hyper::{Method, StatusCode};
-use raptor_model::ClusterId;
 use raptor_model::gateway::ContainerNetwork;
+use raptor_model::{AppName, ClusterId};
 use raptor_sys::docker::{DockerError, Engine, percent_encode};
 use raptor_sys::error::SystemError;
 use raptor_sys::file_lock::FileLock;
@@ -136,7 +136,7 @@ impl DockerRuntime {
     pub(super) async fn ensure_gateway_network(
         &self,
         cluster: ClusterId,
-        app: &str,
+        app: &AppName,
         network: &AppNetwork,
     ) -> Result<Option<ContainerNetwork>, DockerError> {
         self.create_networks(cluster, app, std::slice::from_ref(network)).await?;
@@ -202,7 +202,7 @@ impl DockerRuntime {
     pub(super) async fn create_networks(
         &self,
         cluster: ClusterId,
-        app: &str,
+        app: &AppName,
         networks: &[AppNetwork],
     ) -> Result<(), DockerError> {
         let engine = self.engine().await?;
@@ -226,7 +226,7 @@ impl DockerRuntime {
 
             let mut labels = labels.clone();
             labels.insert("raptor.cluster".to_owned(), cluster.to_string());
-            labels.insert("raptor.app".to_owned(), app.to_owned());
+            labels.insert("raptor.app".to_owned(), app.to_string());
             let body = json!({
                 "Name": name, "CheckDuplicate": true, "Driver": "bridge", "Internal": is_internal,
                 "Labels": labels,

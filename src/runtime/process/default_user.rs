@@ -227,7 +227,7 @@ mod tests {
 
     /// Returns the user label of each service of an app. Each service mounts the named volumes.
     fn labels(services: &[(&str, &[&str], &[&str])]) -> Vec<String> {
-        let mut app = AppSpec { name: "shop".to_owned(), ..AppSpec::default() };
+        let mut app = AppSpec { name: "shop".into(), ..AppSpec::default() };
         for (name, volumes, options) in services {
             let mut service = ServiceSpec { runtime: Runtime::Process, ..ServiceSpec::default() };
             service.engine_options = options.iter().map(|option| (*option).to_owned()).collect();
@@ -242,7 +242,7 @@ mod tests {
                     options: Vec::new(),
                 });
             }
-            app.services.insert((*name).to_owned(), service);
+            app.services.insert((*name).into(), service);
         }
 
         let mut labels = Vec::new();

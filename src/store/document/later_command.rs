@@ -10,7 +10,7 @@ use raptor_model::sections::{
     APPS_SECTION, MACHINES_SECTION, SECRETS_SECTION, VOLUME_HISTORIES_SECTION,
 };
 use raptor_model::volume_history::VolumeHistory;
-use raptor_model::{FieldChange, FieldPath, NodeId, SecretKey, SecretOwner, Timestamp};
+use raptor_model::{AppName, FieldChange, FieldPath, NodeId, SecretKey, SecretOwner, Timestamp};
 use serde::Deserialize as _;
 use serde_json::{Map, Value, json};
 
@@ -52,7 +52,7 @@ impl WriteOrigin {
 #[derive(Debug, Clone)]
 pub struct HiddenCommand {
     /// The app that the command concerns.
-    pub app: String,
+    pub app: AppName,
     /// The command.
     pub command: WriteOrigin,
     /// The earlier write, which is usually the removal of the app.
@@ -89,23 +89,23 @@ pub(super) fn command_time_changes(changes: &[FieldChange], time: Timestamp) -> 
         }
     }
 
-    let set_time = |app: String| FieldChange::Set {
+    let set_time = |app: AppName| FieldChange::Set {
         path: app_path(&app).join(COMMAND_TIME_FIELD),
         value: json!(time),
     };
-    apps.into_iter().map(set_time).collect()
+    apps.into_iter().map(AppName::from).map(set_time).collect()
 }
 
-fn app_path(app: &str) -> FieldPath {
-    FieldPath::root().join(APPS_SECTION).join(app)
+fn app_path(app: &AppName) -> FieldPath {
+    FieldPath::root().join(APPS_SECTION).join(app.as_str())
 }
 
-fn unnamed_volumes_path(app: &str) -> FieldPath {
+fn unnamed_volumes_path(app: &AppName) -> FieldPath {
     app_path(app).join("unnamed_volumes")
 }
 
-fn volumes_path(app: &str) -> FieldPath {
-    FieldPath::root().join(VOLUME_HISTORIES_SECTION).join(app)
+fn volumes_path(app: &AppName) -> FieldPath {
+    FieldPath::root().join(VOLUME_HISTORIES_SECTION).join(app.as_str())
 }
 
 impl Document {
@@ -129,6 +129,7 @@ impl Document {
 
         let mut hidden = Vec::new();
         for (app, replaced_at) in replaced {
+            let app = AppName::from(app);
             if let Some(command) = self.latest_command(&app)
                 && command.at > replaced_at
                 && let Some(hidden_by) = WriteOrigin::of(batch)
@@ -150,7 +151,7 @@ impl Document {
     }
 
     /// Returns the latest command on `app`, or `None` if the app is not deployed.
-    pub fn latest_command(&self, app: &str) -> Option<WriteOrigin> {
+    pub fn latest_command(&self, app: &AppName) -> Option<WriteOrigin> {
         let node = self.merged.find(&[APPS_SECTION, app, COMMAND_TIME_FIELD])?;
         let (batch, change) = self.merged.change(node.change?)?;
         let at = command_time(batch, Some(change.value?));
@@ -160,7 +161,7 @@ impl Document {
     /// Returns one command for each app among the `candidates` that is hidden now that an exchange
     /// has been applied. A later batch may have removed the app again, or may have reinstated it.
     pub(super) fn still_hidden(&self, candidates: Vec<HiddenCommand>) -> Vec<HiddenCommand> {
-        let mut by_app = BTreeMap::<String, HiddenCommand>::new();
+        let mut by_app = BTreeMap::<AppName, HiddenCommand>::new();
         for candidate in candidates {
             if !self.is_admitted(candidate.hidden_by.author) || self.has_superseded(&candidate) {
                 continue;
@@ -196,7 +197,7 @@ impl Document {
     }
 
     /// Returns the changes that write the current state of `app` again after `batch` was applied.
-    fn changes_to_undo(&self, batch: &Batch, app: &str) -> Vec<FieldChange> {
+    fn changes_to_undo(&self, batch: &Batch, app: &AppName) -> Vec<FieldChange> {
         let path = app_path(app);
         let Some(mut record) = self.get(&path) else { return Vec::new() };
 
@@ -224,7 +225,7 @@ impl Document {
     }
 
     /// Returns the histories of the volumes of `app` that have an owner.
-    fn owned_histories(&self, app: &str) -> BTreeMap<String, Value> {
+    fn owned_histories(&self, app: &AppName) -> BTreeMap<String, Value> {
         let Some(Value::Object(histories)) = self.get(&volumes_path(app).join("histories")) else {
             return BTreeMap::new();
         };
@@ -235,7 +236,7 @@ impl Document {
     }
 
     /// Returns the anonymous volumes of `app` by name, each with the mount that it belongs to.
-    fn unnamed_volumes(&self, app: &str) -> Map<String, Value> {
+    fn unnamed_volumes(&self, app: &AppName) -> Map<String, Value> {
         match self.get(&unnamed_volumes_path(app)) {
             Some(Value::Object(volumes)) => volumes,
             _ => Map::new(),
@@ -282,9 +283,9 @@ impl Document {
     }
 
     /// Returns whether the removal of `app` writes the path `keys` outside the app's record.
-    fn belongs_to_app(&self, keys: &[&str], app: &str) -> bool {
+    fn belongs_to_app(&self, keys: &[&str], app: &AppName) -> bool {
         match keys {
-            [VOLUME_HISTORIES_SECTION, name, _, ..] => *name == app,
+            [VOLUME_HISTORIES_SECTION, name, _, ..] => app == name,
             [MACHINES_SECTION, _, "left_data", _] => true,
             [SECRETS_SECTION, name] => {
                 let owner = FieldPath::root().join(SECRETS_SECTION).join(*name).join("owner");

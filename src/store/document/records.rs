@@ -15,9 +15,9 @@ use raptor_model::sections::{
     TOMBSTONES_SECTION, VOLUME_HISTORIES_SECTION,
 };
 use raptor_model::{
-    AppRecord, AppRecords, CertificateRecord, CertificateRecords, FieldPath, MachineRecord,
-    MachineRecords, MemberRecord, NodeId, Revision, SchedulingStamp, SecretRecord, SecretRecords,
-    StoredApp, StoredSpec, TicketRecord, Tombstone, Tombstones,
+    AppName, AppRecord, AppRecords, CertificateRecord, CertificateRecords, FieldPath,
+    MachineRecord, MachineRecords, MemberRecord, NodeId, Revision, SchedulingStamp, SecretRecord,
+    SecretRecords, StoredApp, StoredSpec, TicketRecord, Tombstone, Tombstones,
 };
 use serde::de::DeserializeOwned;
 
@@ -188,7 +188,7 @@ impl Parser<'_> {
         for section in [APPS_SECTION, VOLUME_HISTORIES_SECTION] {
             let Some(changes) = self.changes.child(section) else { continue };
             names.extend(
-                self.tree.possibly_changed_keys(section, changes).into_iter().map(str::to_owned),
+                self.tree.possibly_changed_keys(section, changes).into_iter().map(AppName::from),
             );
             if *changes == ChangedPaths::Everything {
                 names.extend(apps.keys().cloned());
@@ -213,7 +213,7 @@ impl Parser<'_> {
 
     /// Reads `apps.<name>`. The revisions are most of an app's size, so unchanged revisions come
     /// from `previous`.
-    fn read_app(&mut self, name: &str, previous: Option<&AppRecord>) -> Option<StoredApp> {
+    fn read_app(&mut self, name: &AppName, previous: Option<&AppRecord>) -> Option<StoredApp> {
         let app = self.tree.find(&[APPS_SECTION, name])?;
         if let Some(revisions) = self.read_revisions(name, previous)
             && let Some(other_fields) = self.tree.object_without(app, REVISIONS)
@@ -231,7 +231,7 @@ impl Parser<'_> {
     /// there are none, or if one is not a string.
     fn read_revisions(
         &mut self,
-        app: &str,
+        app: &AppName,
         previous: Option<&AppRecord>,
     ) -> Option<BTreeMap<Revision, StoredSpec>> {
         let parent = self.tree.find(&[APPS_SECTION, app, REVISIONS])?;

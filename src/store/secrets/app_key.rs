@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use data_encoding::{BASE64, HEXLOWER};
+use raptor_model::AppName;
 use raptor_model::manifest::{Manifest, ManifestError};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
@@ -31,7 +32,7 @@ struct SealedManifest {
 
 impl AppKey {
     /// Derives the key of `app` from `secret` with HKDF.
-    pub fn new(secret: &[u8], app: &str) -> Self {
+    pub fn new(secret: &[u8], app: &AppName) -> Self {
         Self(hkdf(secret, b"raptor/1 app key", app.as_bytes()))
     }
 
@@ -183,8 +184,8 @@ mod tests {
 
     #[test]
     fn sealed_file_opens_only_whole_and_with_its_key() {
-        let key = AppKey::new(b"a", "shop");
-        let other = AppKey::new(b"a", "blog");
+        let key = AppKey::new(b"a", &"shop".into());
+        let other = AppKey::new(b"a", &"blog".into());
         for size in [0, 1, CHUNK_SIZE - 1, CHUNK_SIZE, CHUNK_SIZE + 1, 3 * CHUNK_SIZE] {
             let text = vec![7; size];
             let sealed = run_cipher(&key, false, &text).unwrap();

@@ -59,8 +59,8 @@ mod tests {
 
     #[test]
     fn compose_secret_keeps_its_name_exactly_as_long_as_its_value() {
-        let old_key = AppKey::new(b"old", "shop");
-        let new_key = AppKey::new(b"new", "shop");
+        let old_key = AppKey::new(b"old", &"shop".into());
+        let new_key = AppKey::new(b"new", &"shop".into());
         for stem in ["shop-password".to_owned(), "x".repeat(63)] {
             let first = compose_secret_name(&old_key, &stem, "one", &BTreeMap::new());
             assert_ne!(compose_secret_name(&old_key, &stem, "two", &BTreeMap::new()), first);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use raptor_model::secret::{SecretAccessError, access_denial_reason};
-use raptor_model::{AppSpec, EncryptedValue, SecretRecords};
+use raptor_model::{AppName, AppSpec, EncryptedValue, SecretRecords, ServiceName};
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
@@ -136,7 +136,7 @@ impl Vault {
     /// binary.
     pub fn decrypt_for_app(
         &self,
-        app: &str,
+        app: &AppName,
         name: &str,
     ) -> Result<Zeroizing<String>, AppSecretError> {
         let bytes = self.decrypt_bytes_for_app(app, name)?;
@@ -154,7 +154,7 @@ impl Vault {
     /// Fails if `app` may not have the secret, or if this member cannot decrypt it.
     pub fn decrypt_bytes_for_app(
         &self,
-        app: &str,
+        app: &AppName,
         name: &str,
     ) -> Result<Zeroizing<Vec<u8>>, AppSecretError> {
         let records = self.records();
@@ -169,7 +169,7 @@ impl Vault {
 
     /// Returns `app` with the sealed (encrypted) values of `service` decrypted. If this member
     /// cannot decrypt them, `app` is returned unchanged.
-    pub fn decrypt_service(&self, app: &Arc<AppSpec>, service: &str) -> Arc<AppSpec> {
+    pub fn decrypt_service(&self, app: &Arc<AppSpec>, service: &ServiceName) -> Arc<AppSpec> {
         let secret = app.services.get(service).and_then(|spec| spec.sealed.as_ref());
         let mut app = Arc::clone(app);
         if let Some(secret) = secret
@@ -192,7 +192,7 @@ impl Vault {
     /// member yet.
     ///
     /// A secret that `app` may not use is not awaited, because a worker never gets its key.
-    pub fn is_key_pending(&self, app: &str, name: &str) -> bool {
+    pub fn is_key_pending(&self, app: &AppName, name: &str) -> bool {
         let records = self.records();
         let is_for_all = records.get(name).is_some_and(|record| record.select.is_empty());
         is_for_all
@@ -255,9 +255,9 @@ mod tests {
             let record = SecretRecord { values, ..SecretRecord::default() };
             vault.replace(Arc::new([("key".parse().unwrap(), Arc::new(record))].into()));
 
-            assert_eq!(*vault.decrypt_bytes_for_app("shop", "key").unwrap(), content);
+            assert_eq!(*vault.decrypt_bytes_for_app(&"shop".into(), "key").unwrap(), content);
             assert_eq!(
-                vault.decrypt_for_app("shop", "key").unwrap_err().to_string(),
+                vault.decrypt_for_app(&"shop".into(), "key").unwrap_err().to_string(),
                 "secret key: it is binary data, which can only be mounted as a file"
             );
         }
@@ -270,14 +270,14 @@ mod tests {
 
         for (owner, is_awaited) in [
             (SecretOwner::User, true),
-            (SecretOwner::App("shop".to_owned()), true),
-            (SecretOwner::App("blog".to_owned()), false),
+            (SecretOwner::App("shop".into()), true),
+            (SecretOwner::App("blog".into()), false),
             (SecretOwner::Unknown, false),
         ] {
             let values = [("a".to_owned(), value.clone())].into();
             let record = SecretRecord { owner: owner.clone(), values, ..SecretRecord::default() };
             vault.replace(Arc::new([("token".parse().unwrap(), Arc::new(record))].into()));
-            assert_eq!(vault.is_key_pending("shop", "token"), is_awaited, "{owner:?}");
+            assert_eq!(vault.is_key_pending(&"shop".into(), "token"), is_awaited, "{owner:?}");
         }
     }
 }

@@ -143,11 +143,12 @@ fn members_destroy_a_machine_and_leave_no_order_behind() {
     sandbox.raptor(["destroy", "local-2", "--yes"]).success();
 
     assert!(!home.exists());
-    assert_eq!(names(&sandbox), ["local-1"]);
+    assert_eq!(names(&sandbox), ["local-1".to_owned()].into());
     // Only the fleet controller writes this note.
     let history = sandbox.raptor(["config", "log", "--all"]).success();
-    history.stdout_contains("machine local-2 is destroyed: destroyed by a user");
-    history.stdout_contains("end the order to remove machines");
+    history
+        .stdout_contains("machine local-2 is destroyed: destroyed by a user")
+        .stdout_contains("end the order to remove machines");
 }
 
 #[test]

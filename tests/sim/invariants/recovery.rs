@@ -288,7 +288,9 @@ fn runs_crashing_version(world: &World, app: App, wish: &Wish) -> bool {
 /// A merge of a removal and a change must leave all of an app or nothing.
 fn check_apps_are_whole(document: &ClusterRecords) -> Verdict {
     for (name, record) in document.deployed_apps() {
-        if record.unreadable.is_some() || document.raw()["apps"][&name]["created_at"].is_null() {
+        if record.unreadable.is_some()
+            || document.raw()["apps"][name.as_str()]["created_at"].is_null()
+        {
             return Invariant::DurableDocument.violated(format!("only a part of {name} is left"));
         }
     }

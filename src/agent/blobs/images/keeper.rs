@@ -252,7 +252,7 @@ mod tests {
         let revision = |images: [(&str, PullPolicy); 2]| {
             let services = images.map(|(image, pull)| {
                 let runtime = Runtime::Docker { image: image.to_owned(), pull };
-                (image.to_owned(), ServiceSpec { runtime, ..ServiceSpec::default() })
+                (image.into(), ServiceSpec { runtime, ..ServiceSpec::default() })
             });
             AppSpec { services: services.into(), ..AppSpec::default() }.to_canonical_json()
         };
@@ -265,7 +265,7 @@ mod tests {
         };
         let record = AppRecord { intent, ..AppRecord::default() };
 
-        let wanted = wanted_images(&AppRecords::from([("shop".to_owned(), record.into())]));
+        let wanted = wanted_images(&AppRecords::from([("shop".into(), record.into())]));
         let expected = [("before".to_owned(), Need::Optional), ("both".to_owned(), Need::Required)];
         assert_eq!(wanted, expected.into());
     }

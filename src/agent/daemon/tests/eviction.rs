@@ -136,7 +136,7 @@ async fn member_that_is_being_removed_takes_over_no_volume() {
 
     let handover = RestoreSnapshots {
         node,
-        app: "shop".to_owned(),
+        app: "shop".into(),
         volumes: Vec::new(),
         mode: RestoreMode::BecomeOwner,
         from: None,

@@ -180,7 +180,7 @@ async fn responses_of_a_worker_pass_the_filter_and_it_keeps_no_store() {
 
     let own = worker.context.as_ref().unwrap();
     for holder in [worker.node, full.node] {
-        let repository = RepositoryId { app: "shop".to_owned(), owner: worker.node };
+        let repository = RepositoryId { app: "shop".into(), owner: worker.node };
         let opened = own.api().call(holder, &OpenRepository { repository, may_create: true }).await;
         assert!(matches!(opened, Err(AgentError::Forbidden(_))));
     }

@@ -9,7 +9,7 @@ use std::sync::{PoisonError, RwLock};
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, AAAA, PTR, SOA};
 use hickory_proto::rr::{DNSClass, Name as DomainName, RData, Record, RecordType};
-use raptor_model::Name;
+use raptor_model::{AppName, Name};
 
 /// The top-level domain of the members' DNS names, as in `web-1.raptor`.
 pub const DOMAIN: &str = "raptor";
@@ -45,7 +45,7 @@ pub(crate) struct DnsZone {
     /// mesh.
     pub(crate) addresses: BTreeMap<IpAddr, Name>,
     /// The service names of each app, in lower case.
-    pub(crate) services: BTreeMap<String, BTreeSet<String>>,
+    pub(crate) services: BTreeMap<AppName, BTreeSet<String>>,
 }
 
 impl DnsZone {

@@ -27,7 +27,7 @@ fn worker() -> Arc<Worker> {
         labels: [].into(),
     };
     let grant = Grant {
-        apps: ["shop".to_owned()].into(),
+        apps: ["shop".into()].into(),
         services: ["shop/web".to_owned()].into(),
         ..Grant::default()
     };
@@ -59,7 +59,7 @@ async fn ask<R: Request<Response: DeserializeOwned>>(request: R, lie: Value) -> 
 
 #[test]
 fn request_that_is_not_listed_is_never_sent_to_a_worker() {
-    let repository = RepositoryId { app: "shop".to_owned(), owner: key(2).node_id() };
+    let repository = RepositoryId { app: "shop".into(), owner: key(2).node_id() };
     for request in [
         RawRequest::new(&ListOwnSnapshots),
         RawRequest::new(&OpenRepository { repository, may_create: true }),
@@ -140,7 +140,7 @@ async fn worker_cannot_add_lines_to_the_logs_of_other_services() {
     let [other_app, other_service, own] = ["bank.web.1.1", "shop.db.1.1", "shop.web.1.1"].map(line);
     let client = liar(StatusCode::OK, format!("{other_app}\n{other_service}\n{own}\nnull\n7\n"));
 
-    let request = GetOwnLogs(LogsRequest { app: "shop".to_owned(), ..LogsRequest::default() });
+    let request = GetOwnLogs(LogsRequest { app: "shop".into(), ..LogsRequest::default() });
     let mut lines = client.stream_json_lines(&request).await.unwrap();
 
     assert_eq!(lines.next().await, Ok(Some(parse(&own).unwrap())));
@@ -290,8 +290,8 @@ async fn worker_reports_the_usage_of_only_its_own_services() {
     for service in ["db", "web"] {
         let series = UsageSeries::default();
         lie.services.push(ServiceHistory {
-            app: "shop".to_owned(),
-            service: service.to_owned(),
+            app: "shop".into(),
+            service: service.into(),
             is_running: true,
             series,
         });

@@ -89,14 +89,14 @@ async fn task_that_must_stop_first_keeps_serving_while_its_engine_hangs() {
 
     for service in [db("one"), ServiceSpec { exclusive: true, ..web("one") }, stop_first] {
         let cluster = Cluster::start(2).await;
-        cluster.deploy("shop", service);
+        cluster.deploy(&"shop".into(), service);
         pass(40).await;
         let (host, other) = match &cluster.members[..] {
             [first, second] if first.states().is_empty() => (second, first),
             [first, second] => (first, second),
             _ => unreachable!(),
         };
-        let owners = cluster.record("shop").owners.clone();
+        let owners = cluster.record(&"shop".into()).owners.clone();
 
         host.docker.hang(&Call::ALL);
         // This is longer than the deadline of a change.
@@ -105,7 +105,7 @@ async fn task_that_must_stop_first_keeps_serving_while_its_engine_hangs() {
         assert!(report(&cluster).services[0].has_unobservable_tasks());
         assert!(host.gateway.ready().contains("shop.main.1.1"));
         assert_eq!(other.docker.started(), NONE);
-        assert_eq!(cluster.record("shop").owners, owners);
+        assert_eq!(cluster.record(&"shop".into()).owners, owners);
 
         host.docker.hang(&[]);
         pass(30).await;
@@ -117,7 +117,7 @@ async fn task_that_must_stop_first_keeps_serving_while_its_engine_hangs() {
 #[tokio::test(start_paused = true)]
 async fn stateless_task_leaves_a_hung_engine_only_when_its_successor_is_ready() {
     let cluster = Cluster::start(2).await;
-    cluster.deploy("shop", web("one"));
+    cluster.deploy(&"shop".into(), web("one"));
     pass(40).await;
     let host = cluster.members.iter().find(|member| !member.states().is_empty()).unwrap();
     let other = cluster.members.iter().find(|member| member.id != host.id).unwrap();
@@ -136,7 +136,7 @@ async fn stateless_task_leaves_a_hung_engine_only_when_its_successor_is_ready() 
 async fn member_that_is_cut_off_does_not_replace_a_fenced_task() {
     let cluster = running(db("one")).await;
     let member = &cluster.members[0];
-    let mut volumes = volume_owners("shop", &cluster.record("shop"));
+    let mut volumes = volume_owners(&"shop".into(), &cluster.record(&"shop".into()));
     for owner in volumes.values_mut() {
         owner.epoch += 1;
         owner.member = key(9).node_id();
@@ -149,7 +149,7 @@ async fn member_that_is_cut_off_does_not_replace_a_fenced_task() {
     notice.deliver(&member.home()).await.unwrap();
 
     member.docker.change_tasks(std::collections::BTreeMap::clear);
-    cluster.deploy("blog", web("other"));
+    cluster.deploy(&"blog".into(), web("other"));
     pass(120).await;
     assert_eq!(member.docker.started(), ["one", "other"]);
 }
@@ -165,15 +165,15 @@ async fn service_depends_on_its_volume() {
 #[tokio::test(start_paused = true)]
 async fn full_member_gets_no_new_tasks_and_keeps_its_own() {
     let cluster = Cluster::start(2).await;
-    cluster.deploy("shop", web("one"));
+    cluster.deploy(&"shop".into(), web("one"));
     pass(1).await;
     let full = cluster.members.iter().find(|member| !member.states().is_empty()).unwrap();
     full.is_disk_full.store(true, Ordering::Relaxed);
     pass(20).await;
     assert_eq!(full.states(), ["shop.main.1.1 ready"]);
-    cluster.deploy("shop", web("two"));
+    cluster.deploy(&"shop".into(), web("two"));
     pass(20).await;
-    assert!(cluster.is_deployed("shop"));
+    assert!(cluster.is_deployed(&"shop".into()));
     assert_eq!(full.states(), NONE);
 }
 
@@ -185,7 +185,7 @@ async fn spare_image_of_a_service_with_data_is_checked_again_and_missed() {
             *member.gets_images.lock().unwrap() = Some(gets_images);
         }
     };
-    cluster.deploy("shop", db("one"));
+    cluster.deploy(&"shop".into(), db("one"));
     for (gets_images, seconds, expected) in [(true, 40, 0), (false, 40, 1), (true, 70, 0)] {
         allow(gets_images);
         pass(seconds).await;
@@ -205,7 +205,7 @@ async fn members_without_an_image_for_their_architecture_are_named() {
     let mut service = ServiceSpec { replicas: Replicas::Count(0), ..web("one") };
     service.runtime = Runtime::Docker { image: "web".to_owned(), pull: PullPolicy::Never };
     service.placement.architectures = ["other".to_owned()].into();
-    cluster.deploy("shop", service);
+    cluster.deploy(&"shop".into(), service);
     pass(5).await;
 
     let problems = report(&cluster).problems;
@@ -218,7 +218,7 @@ async fn members_without_an_image_for_their_architecture_are_named() {
 #[tokio::test(start_paused = true)]
 async fn member_that_stops_reporting_is_unknown() {
     let cluster = Cluster::start(2).await;
-    cluster.deploy("shop", web("one"));
+    cluster.deploy(&"shop".into(), web("one"));
     pass(1).await;
     cluster.members[1].withholds_reports.store(true, Ordering::Relaxed);
     pass(80).await;
@@ -237,12 +237,12 @@ async fn member_that_a_port_is_widened_to_is_named_until_it_has_opened_the_port(
     let mut narrow = service.clone();
     narrow.ports[0].limits.members.insert("m0".to_owned());
     let opening_on = || json!(report(&cluster).services[0].opening_on);
-    cluster.deploy("shop", narrow);
+    cluster.deploy(&"shop".into(), narrow);
     pass(2).await;
     assert_eq!(opening_on(), json!([]));
 
     cluster.members[1].gateway.hangs.send_replace(true);
-    cluster.deploy("shop", service);
+    cluster.deploy(&"shop".into(), service);
     pass(2).await;
     assert_eq!(opening_on(), json!(["m1"]));
 
@@ -254,7 +254,7 @@ async fn member_that_a_port_is_widened_to_is_named_until_it_has_opened_the_port(
 #[tokio::test(start_paused = true)]
 async fn gateway_that_stays_silent_is_named_and_a_slow_one_is_not() {
     let cluster = Cluster::start(2).await;
-    cluster.deploy("shop", web("one"));
+    cluster.deploy(&"shop".into(), web("one"));
     pass(1).await;
     for (is_silent, seconds, expected) in
         [(true, 15, 0), (false, 5, 0), (true, 15, 0), (true, 15, 1), (false, 5, 0)]
@@ -276,7 +276,7 @@ async fn gateway_that_stays_silent_is_named_and_a_slow_one_is_not() {
 #[tokio::test(start_paused = true)]
 async fn server_without_ports_in_its_file_that_stops_listening_is_a_warning() {
     let cluster = Cluster::start(1).await;
-    cluster.deploy("shop", ServiceSpec { ports: Vec::new(), ..web("one") });
+    cluster.deploy(&"shop".into(), ServiceSpec { ports: Vec::new(), ..web("one") });
     // The fake document unsets keys only in objects that exist.
     cluster.edit(|apps| apps["shop"]["observed_jobs"] = serde_json::json!({}));
     for (is_listening, expected) in [(false, 0), (true, 0), (false, 1), (true, 0)] {
@@ -300,20 +300,20 @@ async fn server_without_ports_in_its_file_that_stops_listening_is_a_warning() {
 async fn age_of_a_deploy_counts_from_its_arrival() {
     let cluster = running(web("one")).await;
     pass(20).await;
-    cluster.deploy("shop", web("two"));
+    cluster.deploy(&"shop".into(), web("two"));
     pass(3).await;
 
     let age = cluster.members[0]
         .scheduler()
         .deploy_arrivals
-        .age("shop", &cluster.record("shop").intent.desired);
+        .age(&"shop".into(), &cluster.record(&"shop".into()).intent.desired);
     assert_eq!(age.as_secs(), 3);
 }
 
 #[tokio::test(start_paused = true)]
 async fn report_is_outdated_while_planning_waits_for_long() {
     let cluster = Cluster::start(2).await;
-    cluster.deploy("shop", web("one"));
+    cluster.deploy(&"shop".into(), web("one"));
     pass(30).await;
 
     let is_outdated =
@@ -339,9 +339,8 @@ fn job_of_every_minute(word: &str) -> ServiceSpec {
 async fn run_that_a_long_deploy_holds_back_is_reported_as_missed() {
     let cluster = Cluster::start(1).await;
     let deploy = |word| {
-        let services =
-            [("job".to_owned(), job_of_every_minute("job")), ("web".to_owned(), web(word))];
-        cluster.deploy_services("shop", services.into());
+        let services = [("job".into(), job_of_every_minute("job")), ("web".into(), web(word))];
+        cluster.deploy_services(&"shop".into(), services.into());
     };
     deploy("one");
     pass(5).await;
@@ -349,7 +348,7 @@ async fn run_that_a_long_deploy_holds_back_is_reported_as_missed() {
     cluster.members[0].docker.hang(&[Call::Fetch]);
     deploy("two");
     pass(5).await;
-    assert!(!cluster.is_deployed("shop"));
+    assert!(!cluster.is_deployed(&"shop".into()));
 
     // The wall clock does not follow the paused clock, so the job's last minute is moved into the
     // past instead.
@@ -358,7 +357,7 @@ async fn run_that_a_long_deploy_holds_back_is_reported_as_missed() {
         apps["shop"]["recorded_runs"] = json!({});
     });
     pass(5).await;
-    assert!(cluster.record("shop").intent.job_triggers["job"].follows_miss);
+    assert!(cluster.record(&"shop".into()).intent.job_triggers["job"].follows_miss);
     assert!(report(&cluster).services[0].job.as_ref().unwrap().is_missed);
 }
 
@@ -373,8 +372,10 @@ fn run_hangs_once_the_minute_of_its_second_skipped_run_is_over() {
 #[tokio::test(start_paused = true)]
 async fn running_replica_of_a_job_does_not_hide_a_failed_replica() {
     let cluster = Cluster::start(1).await;
-    cluster
-        .deploy("shop", ServiceSpec { replicas: Replicas::Count(2), ..job_of_every_minute("job") });
+    cluster.deploy(
+        &"shop".into(),
+        ServiceSpec { replicas: Replicas::Count(2), ..job_of_every_minute("job") },
+    );
     pass(5).await;
     let is_retry = || report(&cluster).services[0].job.as_ref().unwrap().is_retry;
     assert!(!is_retry());
@@ -390,22 +391,27 @@ async fn running_replica_of_a_job_does_not_hide_a_failed_replica() {
 #[tokio::test(start_paused = true)]
 async fn trigger_of_a_former_schedule_is_no_missed_run() {
     let cluster = Cluster::start(1).await;
-    cluster.deploy("shop", job_of_every_minute("job"));
+    cluster.deploy(&"shop".into(), job_of_every_minute("job"));
     pass(5).await;
-    assert!(cluster.record("shop").intent.job_triggers.contains_key("main"));
+    assert!(cluster.record(&"shop".into()).intent.job_triggers.contains_key("main"));
 
     let never = Schedule { cron: "0 0 31 2 *".to_owned(), timezone: None };
-    cluster.deploy("shop", ServiceSpec { schedule: Some(never), ..job_of_every_minute("job") });
+    cluster.deploy(
+        &"shop".into(),
+        ServiceSpec { schedule: Some(never), ..job_of_every_minute("job") },
+    );
     pass(5).await;
-    assert!(cluster.record("shop").intent.job_triggers.is_empty());
+    assert!(cluster.record(&"shop".into()).intent.job_triggers.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
 async fn job_without_replicas_is_not_scheduled() {
     let cluster = Cluster::start(1).await;
-    cluster
-        .deploy("shop", ServiceSpec { replicas: Replicas::Count(0), ..job_of_every_minute("job") });
+    cluster.deploy(
+        &"shop".into(),
+        ServiceSpec { replicas: Replicas::Count(0), ..job_of_every_minute("job") },
+    );
     pass(5).await;
-    assert!(cluster.is_deployed("shop"));
-    assert!(cluster.record("shop").intent.job_triggers.is_empty());
+    assert!(cluster.is_deployed(&"shop".into()));
+    assert!(cluster.record(&"shop".into()).intent.job_triggers.is_empty());
 }

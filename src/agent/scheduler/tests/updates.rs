@@ -44,12 +44,12 @@ async fn update_whose_image_travels_for_30_s_is_down_no_longer_than_a_restart() 
     assert_eq!(member.states(), NEW_TASK);
 
     member.docker.hang(&[Call::Fetch]);
-    cluster.deploy("shop", db("two"));
+    cluster.deploy(&"shop".into(), db("two"));
     let mut update = downtime(member, 30).await;
     member.docker.hang(&[]);
     update += downtime(member, 10).await;
 
-    assert!(cluster.is_deployed("shop"));
+    assert!(cluster.is_deployed(&"shop".into()));
     assert_eq!(member.docker.most_running(), 1);
     let one_round = Duration::from_millis(100);
     assert!(update <= restart + one_round, "down for {update:?}, and for {restart:?} in a restart");
@@ -58,11 +58,11 @@ async fn update_whose_image_travels_for_30_s_is_down_no_longer_than_a_restart() 
 #[tokio::test(start_paused = true)]
 async fn update_without_its_image_fails_and_leaves_the_old_task_running() {
     let cluster = running(db("one")).await;
-    cluster.deploy("shop", db("missing"));
+    cluster.deploy(&"shop".into(), db("missing"));
     pass(5).await;
 
     let reasons: Vec<String> =
-        cluster.record("shop").failed.values().map(ToString::to_string).collect();
+        cluster.record(&"shop".into()).failed.values().map(ToString::to_string).collect();
     assert!(reasons[0].contains("m0") && reasons[0].contains("no such image"), "{reasons:?}");
     assert_eq!(cluster.members[0].states(), OLD_TASK);
 }
@@ -70,7 +70,7 @@ async fn update_without_its_image_fails_and_leaves_the_old_task_running() {
 #[tokio::test(start_paused = true)]
 async fn update_without_its_files_fails_and_leaves_the_old_task_running() {
     let cluster = running(db("one")).await;
-    let mut spec = cluster.record("shop").current_specs().next().unwrap().clone();
+    let mut spec = cluster.record(&"shop".into()).current_specs().next().unwrap().clone();
     spec.manifest = Some("0".repeat(64));
     let source = MountSource::Project {
         path: "./site".to_owned(),
@@ -83,7 +83,7 @@ async fn update_without_its_files_fails_and_leaves_the_old_task_running() {
     pass(70).await;
 
     let reasons: Vec<String> =
-        cluster.record("shop").failed.values().map(ToString::to_string).collect();
+        cluster.record(&"shop".into()).failed.values().map(ToString::to_string).collect();
     assert!(reasons[0].contains("its files have not arrived"), "{reasons:?}");
     assert_eq!(cluster.members[0].states(), OLD_TASK);
 }
@@ -93,11 +93,11 @@ async fn fetch_survives_a_restart_of_the_agent_and_yields_to_a_later_deploy() {
     let cluster = running(db("one")).await;
     let member = &cluster.members[0];
     member.docker.hang(&[Call::Fetch]);
-    cluster.deploy("shop", db("slow"));
+    cluster.deploy(&"shop".into(), db("slow"));
     pass(5).await;
     cluster.start_agent(0);
     pass(5).await;
-    cluster.deploy("shop", db("three"));
+    cluster.deploy(&"shop".into(), db("three"));
     pass(5).await;
     assert_eq!(member.states(), OLD_TASK);
 
@@ -112,8 +112,9 @@ async fn move_of_data_waits_for_the_fetch_and_learns_of_its_failure() {
     for is_down in [false, true] {
         let cluster = running(db("one")).await;
         let member = &cluster.members[0];
-        let app = KnownApp::read(&cluster.record("shop"), &Vault::new(Vec::new()), None);
-        let order = app.fetch_order("shop", app.target_revision().unwrap(), "main", 1);
+        let app = KnownApp::read(&cluster.record(&"shop".into()), &Vault::new(Vec::new()), None);
+        let order =
+            app.fetch_order(&"shop".into(), app.target_revision().unwrap(), &"main".into(), 1);
 
         member.docker.hang(&[Call::Fetch]);
         let mut fetch = Box::pin(fetch_on(&*cluster, member.id, order));
@@ -133,7 +134,7 @@ async fn open_request_delays_the_stop_until_it_finishes_but_not_for_ever() {
             let cluster = running(old("one")).await;
             let member = &cluster.members[0];
             member.gateway.open.store(1, Ordering::Relaxed);
-            cluster.deploy("shop", db("two"));
+            cluster.deploy(&"shop".into(), db("two"));
             pass(5).await;
             assert_eq!(member.states(), ["shop.main.1.1 draining"]);
 
@@ -153,13 +154,13 @@ async fn update_that_hangs_is_rolled_back_without_anybody_watching() {
     ] {
         let cluster = running(service("one")).await;
         cluster.members[0].docker.hang(&[hanging]);
-        cluster.deploy("shop", service("two"));
+        cluster.deploy(&"shop".into(), service("two"));
         pass(290).await;
-        assert!(cluster.record("shop").failed.is_empty());
+        assert!(cluster.record(&"shop".into()).failed.is_empty());
 
         pass(20).await;
         let reasons: Vec<String> =
-            cluster.record("shop").failed.values().map(ToString::to_string).collect();
+            cluster.record(&"shop".into()).failed.values().map(ToString::to_string).collect();
         assert_eq!(reasons, [format!("main: no progress for 5 minutes: {cause}")]);
 
         cluster.members[0].docker.hang(&[]);

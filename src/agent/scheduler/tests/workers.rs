@@ -26,20 +26,20 @@ async fn worker_runs_a_service_as_long_as_its_file_asks_for_it() {
     let cluster = with_worker().await;
     let worker = &cluster.members[1];
     for word in ["one", "two"] {
-        cluster.deploy("shop", on_worker(word));
+        cluster.deploy(&"shop".into(), on_worker(word));
         pass(30).await;
-        assert!(cluster.is_deployed("shop"));
+        assert!(cluster.is_deployed(&"shop".into()));
         assert_eq!(worker.docker.tasks().len(), 1);
     }
     assert_eq!(worker.docker.started(), ["one", "two"]);
-    cluster.deploy("shop", web("three"));
+    cluster.deploy(&"shop".into(), web("three"));
     pass(30).await;
     assert_eq!(worker.docker.tasks(), NONE);
     assert_eq!(cluster.members[0].docker.started(), ["three"]);
-    assert!(cluster.record("shop").observed.worker_slots.is_empty());
-    cluster.deploy("blog", on_worker("four"));
+    assert!(cluster.record(&"shop".into()).observed.worker_slots.is_empty());
+    cluster.deploy(&"blog".into(), on_worker("four"));
     pass(30).await;
-    cluster.remove("blog");
+    cluster.remove(&"blog".into());
     pass(30).await;
     assert_eq!(worker.docker.tasks(), NONE);
 }
@@ -47,11 +47,11 @@ async fn worker_runs_a_service_as_long_as_its_file_asks_for_it() {
 #[tokio::test(start_paused = true)]
 async fn worker_starts_its_containers_in_order_after_a_boot_without_a_full_member() {
     let cluster = with_worker().await;
-    let depends_on = [("db".to_owned(), Dependency::default())].into();
+    let depends_on = [("db".into(), Dependency::default())].into();
     let app = ServiceSpec { depends_on, ports: Vec::new(), ..on_worker("app") };
     cluster.deploy_services(
-        "shop",
-        [("app".to_owned(), app), ("db".to_owned(), on_worker("db"))].into(),
+        &"shop".into(),
+        [("app".into(), app), ("db".into(), on_worker("db"))].into(),
     );
     pass(30).await;
     cluster.kill_agent(0);
@@ -76,9 +76,9 @@ async fn worker_that_reports_tasks_of_others_attracts_none() {
         let cluster = with_worker().await;
         let honest = &cluster.members[0];
         let worker = &cluster.members[1];
-        cluster.deploy("blog", on_worker("one"));
+        cluster.deploy(&"blog".into(), on_worker("one"));
         pass(30).await;
-        cluster.deploy("shop", ServiceSpec { placement, ..web("one") });
+        cluster.deploy(&"shop".into(), ServiceSpec { placement, ..web("one") });
         pass(30).await;
         *lock(&worker.lie) = |report| {
             let copies = report.tasks.clone().into_iter().take(1).map(|mut task| {
@@ -90,7 +90,7 @@ async fn worker_that_reports_tasks_of_others_attracts_none() {
         cluster.start_agent(1);
         pass(60).await;
         assert_eq!(honest.states(), ["shop.main.1.1 ready"]);
-        let record = cluster.record("shop");
+        let record = cluster.record(&"shop".into());
         assert_eq!(record.observed.nodes["main"], [honest.id].into());
         assert!(record.observed.worker_slots.is_empty());
     }
@@ -99,11 +99,11 @@ async fn worker_that_reports_tasks_of_others_attracts_none() {
 #[tokio::test(start_paused = true)]
 async fn worker_that_restarts_for_ever_delays_no_other_app() {
     let cluster = with_worker().await;
-    cluster.deploy("blog", on_worker("one"));
+    cluster.deploy(&"blog".into(), on_worker("one"));
     pass(30).await;
     cluster.rejoin_without_report(1).await;
 
-    cluster.deploy("shop", web("two"));
+    cluster.deploy(&"shop".into(), web("two"));
     pass(1).await;
     assert_eq!(cluster.members[0].docker.started(), ["two"]);
 }
@@ -113,10 +113,10 @@ async fn worker_that_ignores_its_orders_delays_no_other_app() {
     let cluster = with_worker().await;
     let worker = &cluster.members[1];
     worker.ignores_orders.store(true, Ordering::Relaxed);
-    cluster.deploy("blog", on_worker("one"));
+    cluster.deploy(&"blog".into(), on_worker("one"));
     pass(1).await;
 
-    cluster.deploy("shop", web("two"));
+    cluster.deploy(&"shop".into(), web("two"));
     pass(1).await;
     assert_eq!(cluster.members[0].docker.started(), ["two"]);
 

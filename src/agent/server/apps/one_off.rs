@@ -23,7 +23,7 @@ pub(super) async fn run(
     run: RunRequest,
 ) -> Result<impl Stream<Item = RunUpdate>, AgentError> {
     let place_request =
-        PlaceRun { app: run.command.app.clone(), service: run.command.target.clone() };
+        PlaceRun { app: run.command.app.clone(), service: run.command.target.as_str().into() };
     let place = place(agent.clone(), place_request).await?;
     let node = place.node;
     let name = place.name.clone();

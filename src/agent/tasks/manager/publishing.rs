@@ -189,7 +189,7 @@ impl TaskManager {
             if !is_running {
                 continue;
             }
-            let Some(app) = apps.iter().find(|app| app.name == id.app()) else { continue };
+            let Some(app) = apps.iter().find(|app| app.name == *id.app()) else { continue };
 
             let started_at = known.status.as_ref().and_then(|status| status.started_at);
             let last = task.hosts.as_ref().filter(|last| last.started_at == started_at);

@@ -59,7 +59,7 @@ impl Host {
             spec["plugin"] = json!("jail");
         }
         let app = json!({
-            "services": {task.service(): spec},
+            "services": {task.service().as_str(): spec},
             "volumes": {
                 "bound": {"driver_options": {"o": "bind", "device": device}},
                 "layered": {"driver_options": {"o": format!("lowerdir=/usr:{}", device.display())}},

@@ -19,7 +19,7 @@ fn service(replicas: u32) -> ServiceSpec {
 
 fn request(argv: &[&str]) -> RunRequest {
     let command = CommandRequest {
-        app: "shop".to_owned(),
+        app: "shop".into(),
         target: "main".to_owned(),
         argv: argv.iter().map(|word| (*word).to_owned()).collect(),
         has_terminal: false,
@@ -29,7 +29,7 @@ fn request(argv: &[&str]) -> RunRequest {
 }
 
 fn place(cluster: &Cluster) -> Result<RunPlace, AgentError> {
-    let request = PlaceRun { app: "shop".to_owned(), service: "main".to_owned() };
+    let request = PlaceRun { app: "shop".into(), service: "main".into() };
     cluster.members[0]
         .scheduler()
         .place_one_off_task(&cluster.members[0].apps().view.apps(), &request)
@@ -44,7 +44,7 @@ async fn start(cluster: &Cluster) -> watch::Receiver<RunProgress> {
 
 async fn deployed(members: u64, service: ServiceSpec) -> Arc<Cluster> {
     let cluster = Cluster::start(members).await;
-    cluster.deploy("shop", service);
+    cluster.deploy(&"shop".into(), service);
     pass(5).await;
     cluster
 }
@@ -82,7 +82,7 @@ async fn client_that_leaves_early_and_a_removed_app_leave_nothing() {
         assert_eq!(member.docker.tasks(), ["shop.main.1.1"], "{slow:?}");
     }
     let _updates = start(&cluster).await;
-    cluster.remove("shop");
+    cluster.remove(&"shop".into());
     pass(5).await;
     assert_eq!(member.docker.tasks(), [""; 0]);
 }

@@ -57,14 +57,14 @@ impl Member {
         let mount =
             Mount { target: "/d".to_owned(), source, read_only: false, options: Vec::new() };
         let service = ServiceSpec { mounts: vec![mount], ..ServiceSpec::default() };
-        let spec = AppSpec { services: [("a".to_owned(), service)].into(), ..AppSpec::default() };
+        let spec = AppSpec { services: [("a".into(), service)].into(), ..AppSpec::default() };
         self.record
             .intent
             .revisions
             .insert(spec.revision(), StoredSpec::from(spec.to_canonical_json()));
         let mount = project_paths(&spec.services["a"]).next().unwrap();
         let mut notices = Vec::new();
-        self.projects.merge(app, mount, manifest, &self.record.intent, &mut notices)?;
+        self.projects.merge(&app.into(), mount, manifest, &self.record.intent, &mut notices)?;
         Ok(notices)
     }
 
@@ -95,14 +95,14 @@ fn copy_has_empty_directories_links_modes_and_times() {
     manifest.copies.insert("ab".to_owned(), tree);
     let source =
         MountSource::Project { path: ".".to_owned(), digest: "ab".to_owned(), is_written: false };
-    let copy = member.projects.copy("shop", "ab", &source, &manifest).unwrap();
+    let copy = member.projects.copy(&"shop".into(), "ab", &source, &manifest).unwrap();
     assert_eq!(fs::read_to_string(copy.join("file")).unwrap(), "text");
     assert_eq!(fs::read_link(copy.join("link")).unwrap(), Path::new("/nowhere"));
     for name in [".", "empty", "file"] {
         let found = copy.join(name).metadata().unwrap();
         assert_eq!((found.mode() & 0o7777, found.mtime()), (0o750, TIME_SECONDS), "{name}");
     }
-    assert!(member.projects.copy("shop", "../x", &source, &manifest).is_err());
+    assert!(member.projects.copy(&"shop".into(), "../x", &source, &manifest).is_err());
 
     let directory = member.projects.copies.join("shop");
     remove_copies(&directory, &["ab".to_owned()].into()).unwrap();

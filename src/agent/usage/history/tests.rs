@@ -49,7 +49,7 @@ fn history_of_a_service_sums_its_tasks_and_survives_their_replacement() {
     history.record(at(0), &sample(100, &["shop.web.1.1", "shop.web.2.1", "blog.db.1.1"]));
     history.record(at(5), &sample(70, &["shop.web.1.2"]));
 
-    let services = history.export(at(5), HOUR, Some("shop")).services;
+    let services = history.export(at(5), HOUR, Some(&"shop".into())).services;
     assert_eq!(services.len(), 1);
     assert_eq!(services[0].series.memory_bytes, [Some(200), Some(70)]);
 

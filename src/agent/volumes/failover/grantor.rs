@@ -392,7 +392,7 @@ async fn watch_owner(agent: VolumeContext, id: RepositoryId) -> RepositoryId {
             Ok(Some(lease)) => match fail_over(&agent, &id, lease).await {
                 Ok(()) => None,
                 Err(error) => {
-                    tracing::warn!(app = id.app, %error, "a failover has failed");
+                    tracing::warn!(app = id.app.as_str(), %error, "a failover has failed");
                     retry_at =
                         Instant::now() + backoff(RETRY_INTERVAL, RETRY_INTERVAL_MAX, failures);
                     failures += 1;

@@ -14,7 +14,7 @@ use raptor_api::AgentError;
 use raptor_api::snapshots::RequestLease;
 use raptor_model::lease::{Lease, LeaseAction, LeaseReport, LeaseState, LeaseTerms};
 use raptor_model::snapshot::RepositoryId;
-use raptor_model::{AppRecord, AppRecords, Moment, NodeId, TaskPhase};
+use raptor_model::{AppName, AppRecord, AppRecords, Moment, NodeId, TaskPhase};
 use raptor_planner::services::lease::{LeaseHolder, LeaseHolderRecord};
 use raptor_planner::services::replication::{
     formerly_owned_volumes, lease_terms, may_fail_over, needs_lease, shared_volume_obstacle, tenure,
@@ -55,7 +55,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The lease state of each app, keyed by app name.
 #[derive(Default)]
-pub(crate) struct LeaseHolders(Mutex<BTreeMap<String, Arc<SharedLeaseHolder>>>);
+pub(crate) struct LeaseHolders(Mutex<BTreeMap<AppName, Arc<SharedLeaseHolder>>>);
 
 /// The lease state that an app's [`LeaseKeeper`] shares with a move or a removal of the app.
 struct SharedLeaseHolder {
@@ -93,12 +93,12 @@ impl Drop for FailoverSuspension {
     }
 }
 
-fn record_path(agent: &VolumeContext, app: &str) -> PathBuf {
+fn record_path(agent: &VolumeContext, app: &AppName) -> PathBuf {
     agent.copies.scratch(app).join("lease.json")
 }
 
 /// Reads the [`LeaseHolderRecord`] of `app` from disk.
-fn read_record(agent: &VolumeContext, app: &str) -> LeaseHolderRecord {
+fn read_record(agent: &VolumeContext, app: &AppName) -> LeaseHolderRecord {
     let read =
         fs::read(record_path(agent, app)).and_then(|json| Ok(serde_json::from_slice(&json)?));
     match read {
@@ -116,7 +116,7 @@ fn read_record(agent: &VolumeContext, app: &str) -> LeaseHolderRecord {
 }
 
 /// Returns the lease state of `app`, and loads it from disk if nothing is using it yet.
-fn shared_holder(agent: &VolumeContext, app: &str) -> Arc<SharedLeaseHolder> {
+fn shared_holder(agent: &VolumeContext, app: &AppName) -> Arc<SharedLeaseHolder> {
     let load = || {
         let record = read_record(agent, app);
         let file = lease_file::open(&lease_path(
@@ -148,7 +148,7 @@ fn shared_holder(agent: &VolumeContext, app: &str) -> Arc<SharedLeaseHolder> {
 /// Fails if no grantor releases the lease within [`RELEASE_TIMEOUT`].
 pub(crate) async fn suspend_failover(
     agent: &VolumeContext,
-    app: &str,
+    app: &AppName,
 ) -> Result<FailoverSuspension, AgentError> {
     let shared = shared_holder(agent, app);
     let suspension = FailoverSuspension::begin(&shared);
@@ -174,7 +174,7 @@ async fn poll_until(limit: Duration, condition: impl Fn() -> bool) -> bool {
 /// Fails if no grantor releases the lease.
 pub(crate) async fn suspend_failover_for_app_removal(
     agent: &VolumeContext,
-    app: &str,
+    app: &AppName,
 ) -> Result<(), AgentError> {
     // Only the names of known apps are accepted, because the name becomes part of a path.
     if !agent.cluster.apps().contains_key(app) {
@@ -192,8 +192,8 @@ pub(crate) struct LeaseKeepers {
     agent: VolumeContext,
     has_started: bool,
     /// The apps that have a task in `keepers`.
-    running: BTreeSet<String>,
-    keepers: JoinSet<String>,
+    running: BTreeSet<AppName>,
+    keepers: JoinSet<AppName>,
 }
 
 impl LeaseKeepers {
@@ -207,14 +207,14 @@ impl LeaseKeepers {
     }
 
     /// Returns the apps for which an earlier agent has left a lease on disk.
-    fn inherited_leases(&self, apps: &AppRecords) -> BTreeSet<String> {
-        let path = lease_path(&self.agent.home.services_directory(), self.agent.cluster.me(), "");
+    fn inherited_leases(&self, apps: &AppRecords) -> BTreeSet<AppName> {
+        let path =
+            lease_path(&self.agent.home.services_directory(), self.agent.cluster.me(), &"".into());
         let files = path.parent().into_iter().flat_map(fs::read_dir).flatten().flatten();
-        let app_of = |file: fs::DirEntry| {
-            Some(file.path().to_str()?.strip_prefix(path.to_str()?)?.to_owned())
-        };
+        let app_of =
+            |file: fs::DirEntry| Some(file.path().to_str()?.strip_prefix(path.to_str()?)?.into());
 
-        let mut inherited: BTreeSet<String> = files.filter_map(app_of).collect();
+        let mut inherited: BTreeSet<AppName> = files.filter_map(app_of).collect();
         inherited.extend(apps.keys().filter(|app| record_path(&self.agent, app).exists()).cloned());
         inherited
     }
@@ -264,7 +264,7 @@ struct GrantorResponse {
 /// Acquires, renews and releases the lease of one app, and keeps the app's fence running.
 struct LeaseKeeper {
     agent: VolumeContext,
-    app: String,
+    app: AppName,
     /// The path of the lease file, which the fence watches.
     path: PathBuf,
     shared: Arc<SharedLeaseHolder>,
@@ -281,7 +281,7 @@ struct LeaseKeeper {
 }
 
 impl LeaseKeeper {
-    fn new(agent: &VolumeContext, app: String) -> Self {
+    fn new(agent: &VolumeContext, app: AppName) -> Self {
         Self {
             agent: agent.clone(),
             path: lease_path(&agent.home.services_directory(), agent.cluster.me(), &app),
@@ -299,7 +299,7 @@ impl LeaseKeeper {
 
     /// Keeps the lease. Returns the app's name once the app can no longer fail over, and has
     /// neither a lease nor tasks that need a lease.
-    async fn run(mut self) -> String {
+    async fn run(mut self) -> AppName {
         let agent = self.agent.clone();
         let shared = Arc::clone(&self.shared);
         let mut tasks = agent.tasks.own.subscribe();
@@ -412,7 +412,7 @@ impl LeaseKeeper {
         }
 
         let own = self.agent.tasks.own.borrow();
-        own.tasks.values().filter(|task| task.id.app() == self.app).find_map(fencing_obstacle)
+        own.tasks.values().filter(|task| task.id.app() == &self.app).find_map(fencing_obstacle)
     }
 
     /// Writes the lease record of `holder` to disk if it has changed. If `holder` has no lease and
@@ -445,7 +445,7 @@ impl LeaseKeeper {
     /// existing lease file counts while an agent that has just started does not know its tasks yet.
     fn is_needed(&self, record: &AppRecord) -> bool {
         let own = self.agent.tasks.own.borrow();
-        own.tasks.values().any(|task| task.id.app() == self.app && task.needs_lease)
+        own.tasks.values().any(|task| task.id.app() == &self.app && task.needs_lease)
             || (may_fail_over(record)
                 && record.owners.values().any(|node| *node == self.agent.cluster.me()))
             || (own.version == 0 && self.path.exists())

@@ -278,13 +278,13 @@ mod tests {
         let record = json!({
             "desired": "a", "revisions": {"a": spec.to_string()}, "volumes": {"shop_db": node(1)},
         });
-        [("shop".to_owned(), AppRecord::read(&record.to_string()).into())].into()
+        [("shop".into(), AppRecord::read(&record.to_string()).into())].into()
     }
 
     fn repository(holder: u64, minute: u64, kind: SnapshotKind) -> RepositoryReport {
         let volumes = [("shop_db".to_owned(), SnapshotVolume::default())].into();
         let snapshot = Snapshot { current_at: at(minute), kind, volumes, ..Snapshot::default() };
-        let id = RepositoryId { app: "shop".to_owned(), owner: node(1) };
+        let id = RepositoryId { app: "shop".into(), owner: node(1) };
         RepositoryReport { id, holder: node(holder), snapshots: vec![snapshot], notice: None }
     }
 
@@ -307,7 +307,7 @@ mod tests {
 
     #[test]
     fn target_stays_with_one_standby_until_that_falls_behind_or_is_replaced() {
-        let group = volume_groups("shop", &apps()["shop"]).remove(0);
+        let group = volume_groups(&"shop".into(), &apps()["shop"]).remove(0);
         let scheduled = |holder, minute| repository(holder, minute, SnapshotKind::Scheduled);
         let known = catalog(&[scheduled(2, 0)]);
         for (minute, standbys, holder) in
@@ -382,7 +382,7 @@ mod tests {
 
     #[test]
     fn volume_comes_from_a_store_that_has_it() {
-        let group = volume_groups("shop", &apps()["shop"]).remove(0);
+        let group = volume_groups(&"shop".into(), &apps()["shop"]).remove(0);
         let mut repositories =
             [repository(2, 60, SnapshotKind::Scheduled), repository(3, 1, SnapshotKind::Scheduled)];
         repositories[0].snapshots[0].volumes.clear();

@@ -9,7 +9,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use raptor_model::snapshot::{OmissionReason, OwnerReplicationReport};
 use raptor_model::time::backoff;
-use raptor_model::{AppRecord, AppRecords, NodeId};
+use raptor_model::{AppName, AppRecord, AppRecords, NodeId};
 use raptor_planner::services::replication::{VolumeGroup, current_epoch, volume_group};
 use raptor_sys::clock::wall_clock;
 use tokio::task::{AbortHandle, JoinSet};
@@ -52,16 +52,16 @@ pub(crate) async fn run(agent: &VolumeContext) {
 }
 
 /// Returns the apps that have a scratch directory on this member.
-fn apps_with_scratch(agent: &VolumeContext) -> Vec<String> {
-    let entries = fs::read_dir(agent.copies.scratch("")).into_iter().flatten().flatten();
-    entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
+fn apps_with_scratch(agent: &VolumeContext) -> Vec<AppName> {
+    let entries = fs::read_dir(agent.copies.scratch(&"".into())).into_iter().flatten().flatten();
+    entries.map(|entry| entry.file_name().to_string_lossy().into_owned().into()).collect()
 }
 
 /// Runs a [`AppSnapshotSchedule`] for each app that has or has had data here.
 struct SnapshotScheduler {
     agent: VolumeContext,
     /// The task of each app's schedule.
-    schedules: BTreeMap<String, AbortHandle>,
+    schedules: BTreeMap<AppName, AbortHandle>,
     tasks: JoinSet<()>,
 }
 
@@ -76,7 +76,7 @@ impl Controller for SnapshotScheduler {
     async fn reconcile(&mut self, apps: &Self::Input) -> ReconcileResult {
         let agent = &self.agent;
         let me = agent.cluster.me();
-        let is_concerned = |app: &String| {
+        let is_concerned = |app: &AppName| {
             apps.get(app).is_some_and(|record| {
                 record.owners.values().any(|node| *node == me)
                     || !forks::own_leftovers(app, record, me).is_empty()
@@ -147,7 +147,7 @@ impl NextAttempt {
 /// old volumes.
 struct AppSnapshotSchedule {
     agent: VolumeContext,
-    app: String,
+    app: AppName,
     report: OwnerReplicationReport,
     omissions: Omissions,
     /// The next snapshot for each standby.
@@ -159,7 +159,7 @@ struct AppSnapshotSchedule {
 }
 
 impl AppSnapshotSchedule {
-    fn new(agent: &VolumeContext, app: &str) -> Self {
+    fn new(agent: &VolumeContext, app: &AppName) -> Self {
         Self {
             agent: agent.clone(),
             app: app.to_owned(),
@@ -311,7 +311,7 @@ impl AppSnapshotSchedule {
                 NextAttempt::at((started + wait).max(Instant::now() + wait / 10))
             }
             Err(error) => {
-                tracing::warn!(app = self.app, %error, "a snapshot has failed");
+                tracing::warn!(app = self.app.as_str(), %error, "a snapshot has failed");
                 if let Ok((_, left_out)) = plan.partition_copyable_volumes(&self.agent).await {
                     self.report.left_out.retain(|_, reason| *reason == OmissionReason::TooLarge);
                     self.report.left_out.extend(left_out);

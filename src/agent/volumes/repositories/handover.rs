@@ -11,7 +11,7 @@ use std::time::Duration;
 use raptor_api::AgentError;
 use raptor_api::snapshots::{ListOwnSnapshots, SessionOutcome};
 use raptor_model::snapshot::{RepositoryId, Snapshot, SnapshotKind};
-use raptor_model::{EventKind, NodeId, Purpose, Status, Timestamp};
+use raptor_model::{AppName, EventKind, NodeId, Purpose, Status, Timestamp};
 use raptor_planner::services::evacuation::HistoryCopy;
 use raptor_planner::services::forks::ForkedUntil;
 use raptor_planner::services::replication::{
@@ -195,7 +195,7 @@ pub(crate) struct HistoryHandover {
 pub(crate) struct HandoverInput {
     drained: BTreeSet<NodeId>,
     /// The standbys of each owner, keyed by app name.
-    standbys: BTreeMap<String, BTreeMap<NodeId, BTreeSet<NodeId>>>,
+    standbys: BTreeMap<AppName, BTreeMap<NodeId, BTreeSet<NodeId>>>,
 }
 
 impl Controller for HistoryHandover {

@@ -231,7 +231,7 @@ mod tests {
 
     #[tokio::test]
     async fn crash_at_any_step_of_a_key_change_leaves_exactly_one_store() {
-        let repository = RepositoryId { app: "shop".to_owned(), owner: key(1).node_id() };
+        let repository = RepositoryId { app: "shop".into(), owner: key(1).node_id() };
         let live = repository.to_string();
         let replaced = format!("{REPLACED_PREFIX}{repository}");
 

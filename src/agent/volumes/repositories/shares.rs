@@ -169,7 +169,7 @@ mod tests {
     const MB: u64 = 1_000_000;
 
     fn repository(app: &str) -> RepositoryId {
-        RepositoryId { app: app.to_owned(), owner: key(1).node_id() }
+        RepositoryId { app: app.into(), owner: key(1).node_id() }
     }
 
     /// Uploads until a file is rejected. Returns the bytes that are still free.

@@ -11,7 +11,7 @@ use raptor_api::AgentError;
 use raptor_api::snapshots::RepositoryCheck;
 use raptor_model::snapshot::{RepositoryId, RepositoryReport};
 use raptor_model::volume_history::AppVolumeHistories;
-use raptor_model::{EventKind, NodeId, Purpose, Status};
+use raptor_model::{AppName, EventKind, NodeId, Purpose, Status};
 use raptor_planner::services::forks::ForkSearch;
 use raptor_planner::services::replication::{
     RetentionInput, is_past_grace, unreplaced_copies, volume_group,
@@ -93,7 +93,7 @@ impl RepositoryUpkeep {
 impl Controller for RepositoryUpkeep {
     const NAME: &'static str = "snapshot-repositories";
     const BACKOFF: Backoff = Backoff::constant(UPKEEP_INTERVAL);
-    type Input = BTreeMap<String, AppVolumeHistories>;
+    type Input = BTreeMap<AppName, AppVolumeHistories>;
 
     fn input(view: &ClusterView) -> Self::Input {
         view.document.apps.iter().map(|(name, app)| (name.clone(), app.data.clone())).collect()

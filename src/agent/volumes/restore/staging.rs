@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use raptor_api::snapshots::VolumeRestoreResult;
 use raptor_api::{AgentError, VolumeDriver};
+use raptor_model::AppName;
 use raptor_planner::services::restore::{RestoreMode, RestoreSnapshots, VolumeRestore};
 use raptor_sys::async_fs;
 use raptor_sys::retry::{Backoff, Retryable as _};
@@ -52,7 +53,7 @@ pub(crate) fn staging_volume_name(volume: &VolumeRestore) -> String {
 
 /// Returns the path of the file that lists an app's staged volumes, so that the next agent finds
 /// them after a crash.
-pub(crate) fn staged_list_path(agent: &VolumeContext, app: &str) -> PathBuf {
+pub(crate) fn staged_list_path(agent: &VolumeContext, app: &AppName) -> PathBuf {
     agent.copies.scratch(app).join("staged.json")
 }
 
@@ -84,7 +85,7 @@ pub(super) async fn remove_staged(own: &OwnVolumes, list: &Path) -> bool {
 
 /// Removes the staged volumes of `app` that were left behind when the previous agent or the source
 /// of a move died.
-pub(crate) async fn remove_staged_volumes(agent: VolumeContext, app: String) {
+pub(crate) async fn remove_staged_volumes(agent: VolumeContext, app: AppName) {
     let list = staged_list_path(&agent, &app);
     let attempt = || async {
         if !list.exists() {
@@ -130,7 +131,7 @@ pub(super) async fn stage(
 
 /// Waits for [`STAGE_TIMEOUT`], and then removes the app's staged volumes unless the move has used
 /// them again. The source of a move may die without asking for that.
-pub(super) async fn expire(agent: VolumeContext, app: String) {
+pub(super) async fn expire(agent: VolumeContext, app: AppName) {
     sleep(STAGE_TIMEOUT).await;
     lock(&agent.copies.staged).retain(|_, staged| staged.at.elapsed() < STAGE_TIMEOUT);
     remove_staged_volumes(agent, app).await;

@@ -20,7 +20,7 @@ pub(crate) fn tasks_using_volumes(agent: &VolumeContext, uses: &[AppVolume]) -> 
     let is_user = |id: &&TaskId| {
         let service = owning_service(id.service());
         uses.iter().any(|volume| {
-            volume.app == id.app() && volume.services.iter().any(|name| name == service)
+            volume.app == *id.app() && volume.services.iter().any(|name| name == &service)
         })
     };
     agent.tasks.own.borrow().tasks.keys().filter(is_user).cloned().collect()

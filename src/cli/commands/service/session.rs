@@ -15,9 +15,9 @@ use raptor_client::interrupt::Interrupt;
 use raptor_client::journal::{AuditedCommand, program_name};
 use raptor_compose::{ParsedProject, find_app_name, read, split_words};
 use raptor_machines::ssh::shell::quote_all;
-use raptor_model::EventKind;
 use raptor_model::display::printable;
 use raptor_model::service::Replicas;
+use raptor_model::{AppName, EventKind, ServiceName};
 use raptor_planner::services::status::AppStatus;
 use tokio::time::timeout;
 
@@ -67,7 +67,7 @@ pub struct SessionArguments {
 }
 
 impl SessionArguments {
-    fn request(self, app: String, target: String) -> CommandRequest {
+    fn request(self, app: AppName, target: ServiceName) -> CommandRequest {
         let pair = |text: &String| match text.split_once('=') {
             Some((name, value)) => Some((name.to_owned(), value.to_owned())),
             None => Some((text.clone(), std::env::var(text).ok()?)),
@@ -75,7 +75,7 @@ impl SessionArguments {
         let environment = self.environment.iter().filter_map(pair).collect();
         let options = CommandOptions { user: self.user, workdir: self.workdir, environment };
         let has_terminal = !self.no_tty && terminal::is_interactive();
-        CommandRequest { app, target, argv: self.argv, has_terminal, options }
+        CommandRequest { app, target: target.into(), argv: self.argv, has_terminal, options }
     }
 }
 
@@ -145,7 +145,7 @@ pub(super) async fn run_one_off(
 
     // A service of the local project may not be deployed yet. Its dependencies are then deployed
     // first.
-    let app = find_app_name(&request, &LocalProjectFiles);
+    let app = find_app_name(&request, &LocalProjectFiles).map(AppName::from);
     let mut in_project = app.and_then(|app| Some((session.target.service_of(&app)?, app)));
     if let Some((service, app)) = in_project.clone() {
         if is_deployed(
@@ -189,7 +189,7 @@ pub(super) async fn run_one_off(
 async fn deploy_dependencies(
     globals: &GlobalOptions,
     mut reading: ParsedProject,
-    name: String,
+    name: ServiceName,
     interrupt: Interrupt,
 ) -> Result<Option<Outcome<'_>>, CommandError> {
     if let Some(service) = reading.app.services.get_mut(&name) {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use raptor_api::PlanRequest;
 use raptor_model::exposure::MemberNetwork;
 use raptor_model::nested_mounts::{mark_nested_mounts, replaceable_plugin_mount};
-use raptor_model::{AppRecord, AppSpec, NodeId, limits};
+use raptor_model::{AppRecord, AppSpec, NodeId, ServiceName, limits};
 use raptor_planner::services::changes;
 use raptor_planner::services::deploy::jobs::{ServiceSelection, due_jobs};
 use raptor_planner::services::deploy::{
@@ -31,7 +31,7 @@ pub(super) struct Selection<'a> {
     cluster: &'a ClusterFacts,
     pub(super) spec: AppSpec,
     /// The services that come from the project. The list is empty if all do.
-    pub(super) renewed: Vec<String>,
+    pub(super) renewed: Vec<ServiceName>,
     networks: MemberNetworks,
     secrets: AppSecrets,
 }
@@ -48,14 +48,14 @@ pub(super) struct Located<'a> {
 pub(super) struct Sealed {
     pub(super) spec: AppSpec,
     pub(super) data: DataPlan,
-    pub(super) jobs: BTreeSet<String>,
+    pub(super) jobs: BTreeSet<ServiceName>,
     /// The member on which the app's host directories are.
     pub(super) node: NodeId,
     pub(super) networks: MemberNetworks,
     pub(super) secrets: AppSecrets,
     /// The plan's details for each service, as if it were new. They are taken before the sensitive
     /// values are replaced, so that the plan can show them.
-    pub(super) details_if_new: BTreeMap<String, Vec<String>>,
+    pub(super) details_if_new: BTreeMap<ServiceName, Vec<String>>,
 }
 
 impl<'a> Selection<'a> {
@@ -70,7 +70,7 @@ impl<'a> Selection<'a> {
         let app = secrets.name_compose_secrets(reading)?;
 
         let mut spec = merge_selected_services(old, &app, only).map_err(|name| {
-            let known = app.services.keys().map(String::as_str);
+            let known = app.services.keys().map(ServiceName::as_str);
             CommandError::unknown_name(
                 "service",
                 name,

@@ -1,7 +1,7 @@
 //! What a deploy is planned from: the user's project, and what has been observed about it.
 
 use raptor_compose::ParsedProject;
-use raptor_model::{AppRecord, AppRecords, MachineRecords, Member, NodeId};
+use raptor_model::{AppName, AppRecord, AppRecords, MachineRecords, Member, NodeId, ServiceName};
 use raptor_planner::services::Step;
 use raptor_planner::services::status::AppStatus;
 
@@ -15,7 +15,7 @@ use crate::confirm::Risk;
 pub(super) struct Project {
     pub(super) reading: ParsedProject,
     /// The services that the user has named, with their dependencies. Empty means all services.
-    pub(super) only: Vec<String>,
+    pub(super) only: Vec<ServiceName>,
     /// Whether the user has chosen the app's name for this command, which is how a second instance
     /// of an app is deployed.
     pub(super) is_named: bool,
@@ -24,11 +24,11 @@ pub(super) struct Project {
 }
 
 impl Project {
-    pub(super) fn app(&self) -> &str {
+    pub(super) fn app(&self) -> &AppName {
         &self.reading.app.name
     }
 
-    pub(super) fn is_selected(&self, service: &str) -> bool {
+    pub(super) fn is_selected(&self, service: &ServiceName) -> bool {
         self.only.is_empty() || self.only.iter().any(|selected| selected == service)
     }
 }
@@ -46,7 +46,7 @@ pub(super) struct ClusterFacts {
 
 impl ClusterFacts {
     /// Returns the record of `app`, or `None` if the app is new or was removed.
-    pub(super) fn deployed(&self, app: &str) -> Option<&AppRecord> {
+    pub(super) fn deployed(&self, app: &AppName) -> Option<&AppRecord> {
         self.apps.get(app).map(AsRef::as_ref).filter(|record| !record.is_removed())
     }
 }

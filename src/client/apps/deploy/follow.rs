@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use raptor_api::ApiClient;
-use raptor_model::{Attempt, Progress};
+use raptor_model::{AppName, Attempt, Progress, ServiceName};
 use raptor_planner::services::deploy::outcome::DeployOutcome;
 use raptor_planner::services::status::AppStatus;
 use tokio::time::Instant;
@@ -20,7 +20,7 @@ use crate::interrupt::Interrupt;
 /// suggests `service rollback` instead of `service rm`.
 pub(crate) async fn follow_attempt(
     client: &ApiClient,
-    app: &str,
+    app: &AppName,
     attempt: &Attempt,
     has_earlier: bool,
     progress: &dyn Progress,
@@ -69,7 +69,7 @@ pub(crate) async fn follow_attempt(
 /// each service.
 fn show_progress(
     status: &AppStatus,
-    shown: &mut BTreeMap<String, String>,
+    shown: &mut BTreeMap<ServiceName, String>,
     progress: &dyn Progress,
 ) {
     for service in &status.services {

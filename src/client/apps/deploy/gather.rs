@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use raptor_api::request::GetAppSecrets;
-use raptor_model::{ClusterRecords, Purpose};
+use raptor_model::{AppName, ClusterRecords, Purpose};
 use raptor_store::secrets::AppKey;
 use zeroize::Zeroizing;
 
@@ -90,7 +90,7 @@ async fn fetch_secrets(
     session: &Session,
     connection: &Connection,
     document: &ClusterRecords,
-    app: &str,
+    app: &AppName,
 ) -> Result<AppSecrets, CommandError> {
     if !connection.status.role.may(Purpose::ServeOperator) {
         let message = format!("{} is a worker, and cannot deploy", connection.status.name);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use raptor_model::exposure::OpenPorts;
-use raptor_model::{Name, Revision};
+use raptor_model::{AppName, Name, Revision, ServiceName};
 use raptor_planner::services::deploy::outcome::DeployResult;
 use raptor_planner::services::status::ServiceReport;
 use raptor_planner::services::{ServiceChange, Step};
@@ -16,7 +16,7 @@ use crate::apps::safety_snapshots::PreDeploySnapshot;
 #[derive(Debug, Clone, Serialize)]
 pub struct DeployPlan {
     /// The name of the app.
-    pub app: String,
+    pub app: AppName,
     /// The revision that will be deployed.
     pub revision: Revision,
     /// How each service will change.
@@ -32,7 +32,7 @@ pub struct DeployPlan {
     #[serde(skip_serializing_if = "FileChanges::is_empty")]
     pub files: FileChanges,
     /// Where the ports of each service will be open, keyed by service name.
-    pub open: BTreeMap<String, Vec<OpenPorts>>,
+    pub open: BTreeMap<ServiceName, Vec<OpenPorts>>,
     /// Descriptions of the ports that are opened to the internet only if the user agrees.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub needs_consent: Vec<String>,
@@ -48,7 +48,7 @@ pub struct DeployPlan {
 #[derive(Debug, Serialize)]
 pub struct Deployed {
     /// The name of the app.
-    pub app: String,
+    pub app: AppName,
     /// The revision that the deploy tried to run.
     pub revision: Revision,
     /// How the deploy finished.
@@ -63,10 +63,10 @@ pub struct Deployed {
     pub error: Option<DeployFailure>,
     /// How many seconds each service had no ready task, keyed by service name. Services without
     /// downtime are missing.
-    pub downtime_seconds: BTreeMap<String, f64>,
+    pub downtime_seconds: BTreeMap<ServiceName, f64>,
     /// The jobs and stateful services that ran a task of the failed revision, and may therefore
     /// have changed data. Empty unless the deploy was given up.
-    pub may_have_written: Vec<String>,
+    pub may_have_written: Vec<ServiceName>,
     /// The snapshot that was taken before the deploy, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<PreDeploySnapshot>,

@@ -1,7 +1,7 @@
 //! Checks that a deploy fits into one write of the document, before the deploy uploads or deletes
 //! anything.
 
-use raptor_model::FieldChange;
+use raptor_model::{AppName, FieldChange};
 use raptor_store::document::BATCH_SIZE_MAX;
 use serde_json::{Value, json};
 
@@ -14,7 +14,7 @@ const HEADER_SIZE: usize = 4 * 1024;
 const VALUE_OVERHEAD: usize = 16;
 
 /// Rejects the `changes` of a deploy of `app` if they may not fit into one write.
-pub(super) fn check_write_size(app: &str, changes: &[FieldChange]) -> Result<(), CommandError> {
+pub(super) fn check_write_size(app: &AppName, changes: &[FieldChange]) -> Result<(), CommandError> {
     let size = HEADER_SIZE + changes.iter().map(encoded_size).sum::<usize>();
     if size <= BATCH_SIZE_MAX {
         return Ok(());
@@ -51,9 +51,9 @@ mod tests {
 
     #[test]
     fn all_changes_of_a_deploy_must_fit_into_one_write() {
-        check_write_size("shop", &[revision(1000 * 1024)]).unwrap();
+        check_write_size(&"shop".into(), &[revision(1000 * 1024)]).unwrap();
 
-        let error = check_write_size("shop", &[revision(600 * 1024), revision(600 * 1024)]);
+        let error = check_write_size(&"shop".into(), &[revision(600 * 1024), revision(600 * 1024)]);
         assert_eq!(
             error.unwrap_err().message(),
             "the revision of shop and its new secrets need 1205 KiB; the limit is 1024 KiB"

@@ -9,7 +9,7 @@ use raptor_compose::{Build, ParsedProject};
 use raptor_machines::config::Home;
 use raptor_model::image::BuildRecord;
 use raptor_model::service::{PullPolicy, Runtime};
-use raptor_model::{AppSpec, ImageReference, ServiceSpec};
+use raptor_model::{AppSpec, ImageReference, ServiceName, ServiceSpec};
 use raptor_planner::services::build_platform::{EligibleMembers, architecture_of};
 use raptor_planner::services::deploy::running_spec;
 use raptor_planner::services::survey::{MemberInventory, Survey};
@@ -27,7 +27,7 @@ use crate::session::Session;
 const INTERRUPTED_STATUS: i32 = 130;
 
 /// Removes the builds whose image none of the services in `only` uses.
-pub(crate) fn retain_selected_builds(project: &mut ParsedProject, only: &[String]) {
+pub(crate) fn retain_selected_builds(project: &mut ParsedProject, only: &[ServiceName]) {
     let services = &project.app.services;
     let selected = only.iter().filter_map(|name| services.get(name));
     let used: BTreeSet<&str> = selected.flat_map(ServiceSpec::images).collect();
@@ -79,7 +79,7 @@ pub(crate) async fn build_images(
 
 /// Pins the services of `app` to the `results` of the builds, which are keyed by service name. A
 /// service or `pre_start` command that only names a built image gets that image too.
-fn apply(app: &mut AppSpec, results: &BTreeMap<String, BuiltImages>) {
+fn apply(app: &mut AppSpec, results: &BTreeMap<ServiceName, BuiltImages>) {
     let named = |image: &str| results.values().find(|built| built.record.name == image);
     for (name, service) in &mut app.services {
         for command in &mut service.pre_start {
@@ -123,7 +123,7 @@ impl BuiltImages {
 
 /// One service with `build`.
 struct Job<'a> {
-    name: &'a str,
+    name: &'a ServiceName,
     service: &'a ServiceSpec,
     /// The image's name.
     image: &'a str,
@@ -171,7 +171,7 @@ struct Builder<'a> {
     members: &'a [MemberInventory],
     own_architecture: String,
     /// The results so far, by service and platform.
-    done: BTreeMap<(String, Target), LocalImage>,
+    done: BTreeMap<(ServiceName, Target), LocalImage>,
 }
 
 impl Builder<'_> {
@@ -396,7 +396,7 @@ impl Builder<'_> {
     /// has a tag that names its content.
     async fn build(
         &mut self,
-        service: &str,
+        service: &ServiceName,
         image: &str,
         build: &Build,
         target: &Target,
@@ -474,7 +474,7 @@ async fn is_built_by_deploy(image: &str, here: &Image) -> Result<bool, CommandEr
 /// Runs `docker build` with additional `flags`.
 async fn run_build(
     session: &Session,
-    service: &str,
+    service: &ServiceName,
     build: &Build,
     target: &Target,
     mut flags: Vec<String>,
@@ -520,7 +520,7 @@ async fn run_build(
 
 async fn link_context(
     session: &Session,
-    service: &str,
+    service: &ServiceName,
     build: &Build,
 ) -> Result<Option<ContextLink>, CommandError> {
     let build = build.clone();
@@ -532,7 +532,7 @@ async fn link_context(
     })
 }
 
-async fn docker_text(service: &str, arguments: &[&str]) -> Result<String, CommandError> {
+async fn docker_text(service: &ServiceName, arguments: &[&str]) -> Result<String, CommandError> {
     DockerClient::new(DOCKER).run_for_text(arguments).await.map_err(|error| {
         let reason =
             error.rejection_message().map_or_else(|| format_error_chain(&error), str::to_owned);
@@ -556,14 +556,14 @@ mod tests {
         let runtime = Runtime::Docker { image: "shop".to_owned(), pull: PullPolicy::Missing };
         let command = LifecycleCommand { image: Some("shop".to_owned()), ..Default::default() };
         let service = ServiceSpec { runtime, pre_start: vec![command], ..ServiceSpec::default() };
-        let services = ["web", "worker"].map(|name| (name.to_owned(), service.clone()));
+        let services = ["web", "worker"].map(|name| (name.into(), service.clone()));
         let mut app = AppSpec { services: services.into(), ..AppSpec::default() };
         let record =
             BuildRecord { name: "shop".into(), architecture: "amd64".into(), ..Default::default() };
         let images = ["amd64", "arm"].map(|name| (name.to_owned(), format!("for-{name}")));
         let built = BuiltImages { record, images: images.into() };
 
-        apply(&mut app, &[("web".to_owned(), built.clone())].into());
+        apply(&mut app, &[("web".into(), built.clone())].into());
 
         let mut worker = app.services["worker"].clone();
         assert_eq!(worker, app.services["web"]);

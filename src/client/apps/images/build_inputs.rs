@@ -13,6 +13,7 @@ use std::process::Command;
 
 use data_encoding::HEXLOWER;
 use raptor_compose::Build;
+use raptor_model::ServiceName;
 use raptor_sys::files::sha256;
 use sha2::{Digest as _, Sha256};
 use walkdir::DirEntry;
@@ -43,7 +44,7 @@ pub(super) struct BuildInputs {
 /// Returns `None` if the build depends on something that cannot be hashed.
 pub(super) fn read(
     build: &Build,
-    base_builds: &BTreeMap<String, Build>,
+    base_builds: &BTreeMap<ServiceName, Build>,
     platform: Option<&str>,
 ) -> Option<BuildInputs> {
     let mut hasher = Hasher::new().ok()?;

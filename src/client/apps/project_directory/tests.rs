@@ -25,7 +25,10 @@ impl TestProject {
     fn new(files: &[&str]) -> Self {
         let project = Self {
             directory: tempfile::tempdir().unwrap(),
-            earlier: DeployedFiles::from_record(&AppRecord::default(), AppKey::new(b"a", "shop")),
+            earlier: DeployedFiles::from_record(
+                &AppRecord::default(),
+                AppKey::new(b"a", &"shop".into()),
+            ),
         };
         for name in files {
             project.write(name, name);
@@ -43,7 +46,11 @@ impl TestProject {
     }
 
     /// Simulates a deploy of an app whose services `a` and `b` both have `mounts`.
-    fn try_deploy(&mut self, mounts: &str, only: &[String]) -> Result<MountedFiles, CommandError> {
+    fn try_deploy(
+        &mut self,
+        mounts: &str,
+        only: &[ServiceName],
+    ) -> Result<MountedFiles, CommandError> {
         let service = format!("{{image: x, volumes: [{mounts}]}}");
         self.write(
             "compose.yaml",
@@ -156,7 +163,7 @@ fn service_that_is_not_deployed_keeps_its_files() {
     let mut project = TestProject::new(&["site/a"]);
     project.deploy("'./site:/s:ro'");
     project.write("site/a", "2");
-    project.try_deploy("'./site:/s:ro'", &["a".to_owned()]).unwrap();
+    project.try_deploy("'./site:/s:ro'", &["a".into()]).unwrap();
     assert_ne!(project.mount("a").digest, project.mount("b").digest);
     assert!(project.manifest().copies.contains_key(project.mount("b").digest));
     assert_eq!(project.manifest().pieces.len(), 2);
@@ -253,7 +260,7 @@ fn service_that_is_not_deployed_follows_a_written_file_but_no_directory() {
         let mut project = TestProject::new(&["conf/c"]);
         project.deploy(mounts);
         project.write("conf/c", "2");
-        let files = project.try_deploy(mounts, &["a".to_owned()]).unwrap();
+        let files = project.try_deploy(mounts, &["a".into()]).unwrap();
         assert_eq!(project.mount("a").digest == project.mount("b").digest, follows);
         assert_eq!(
             files.warnings.iter().any(|warning| warning.starts_with("b is replaced")),

@@ -138,21 +138,26 @@ mod tests {
     fn restore_drill_stops_every_service_and_job() {
         let web =
             ServiceSpec { pre_start: vec![LifecycleCommand::default()], ..ServiceSpec::default() };
-        let services = [("web".to_owned(), web), ("mailer".to_owned(), ServiceSpec::default())];
-        let spec =
-            AppSpec { name: "shop".to_owned(), services: services.into(), ..AppSpec::default() };
+        let services = [("web".into(), web), ("mailer".into(), ServiceSpec::default())];
+        let spec = AppSpec { name: "shop".into(), services: services.into(), ..AppSpec::default() };
         let revision = spec.revision();
         let mut document = ClusterRecords::from(json!({"apps": {"shop": {
             "desired": revision, "revisions": {revision.as_str(): spec.to_canonical_json()},
         }}}));
-        for change in trigger_changes("shop", "mailer", &revision, Timestamp::from_millis(1)) {
+        for change in
+            trigger_changes(&"shop".into(), "mailer", &revision, Timestamp::from_millis(1))
+        {
             change.apply(document.raw_mut()).unwrap();
         }
 
         stop_all_services(&mut document).unwrap();
 
         let record = &document.deployed_apps()["shop"];
-        assert!(["web", "web.pre-start-1", "mailer"].iter().all(|name| record.is_stopped(name)));
+        assert!(
+            ["web", "web.pre-start-1", "mailer"]
+                .into_iter()
+                .all(|name| record.is_stopped(&name.into()))
+        );
         assert!(record.intent.job_triggers.is_empty());
     }
 

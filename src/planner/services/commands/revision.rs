@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use raptor_model::exposure::PortConsent;
 use raptor_model::secret::access_denial_reason;
 use raptor_model::{
-    AppRecord, AppSpec, DataKey, DeployRecord, EncryptedValue, FieldChange, HostPathRecord, Member,
-    Name, NodeId, Purpose, Revision, SecretOwner, SecretRecord, Status, Takeover, UnnamedVolume,
-    limits,
+    AppName, AppRecord, AppSpec, DataKey, DeployRecord, EncryptedValue, FieldChange,
+    HostPathRecord, Member, Name, NodeId, Purpose, Revision, SecretOwner, SecretRecord,
+    ServiceName, Status, Takeover, UnnamedVolume, limits,
 };
 use serde::{Deserialize, Serialize};
 
@@ -34,11 +34,11 @@ pub struct NewRevision {
     /// value's id.
     pub secrets: BTreeMap<Name, BTreeMap<String, EncryptedValue>>,
     /// The jobs that run once.
-    pub jobs: BTreeSet<String>,
+    pub jobs: BTreeSet<ServiceName>,
     /// Where the app's data is.
     pub data: FoundData,
     /// The user's decisions about ports on the internet, by service and member.
-    pub public_ports: BTreeMap<String, BTreeMap<NodeId, PortConsent>>,
+    pub public_ports: BTreeMap<ServiceName, BTreeMap<NodeId, PortConsent>>,
 }
 
 /// The part of a [`DataPlan`] that a deploy records in the document.
@@ -75,7 +75,7 @@ impl FoundData {
 
     fn changes(
         &self,
-        app: &str,
+        app: &AppName,
         context: CommandContext<'_>,
     ) -> Result<Vec<FieldChange>, CommandRejection> {
         let record = context.apps.get(app).cloned().unwrap_or_default();
@@ -145,7 +145,7 @@ pub(super) fn deploy(
 }
 
 fn check_revision(
-    app: &str,
+    app: &AppName,
     new: &NewRevision,
     context: CommandContext<'_>,
 ) -> Result<(), CommandRejection> {

@@ -43,12 +43,12 @@ impl Cluster {
         let volumes = [("shop_db".into(), key(number).node_id())].into();
         FoundData::new(
             &DataPlan { volumes, ..DataPlan::default() },
-            &self.0.app("shop").unwrap_or_default(),
+            &self.0.app(&"shop".into()).unwrap_or_default(),
         )
     }
 
     fn owner(&self) -> NodeId {
-        self.0.app("shop").unwrap().owners["shop_db"]
+        self.0.app(&"shop".into()).unwrap().owners["shop_db"]
     }
 }
 
@@ -72,12 +72,12 @@ fn deploy_stores_its_revision_and_owns_its_secrets() {
 
     let attempt = cluster.deploy(new.clone()).unwrap().attempt.unwrap();
 
-    let record = cluster.0.deployed_app("shop").unwrap();
+    let record = cluster.0.deployed_app(&"shop".into()).unwrap();
     assert_eq!(record.intent.desired, attempt);
     assert_eq!(record.spec(attempt.revision()), Some(&new.spec));
     let secrets = cluster.0.secrets();
     assert_eq!(Vec::from_iter(secrets.keys().map(Name::as_str)), ["shared", "shop-web"]);
-    assert_eq!(secrets["shop-web"].app(), Some("shop"));
+    assert_eq!(secrets["shop-web"].app(), Some(&"shop".into()));
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn removal_stops_if_data_has_moved_since_it_was_planned() {
 
     assert!(matches!(cluster.run("shop", planned_on(1)), Err(CommandRejection::DataMoved { .. })));
     cluster.run("shop", planned_on(2)).unwrap();
-    assert_eq!(cluster.0.deployed_app("shop"), None);
+    assert_eq!(cluster.0.deployed_app(&"shop".into()), None);
 }
 
 #[test]

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use raptor_model::{AppRecord, AppSpec, Attempt, FieldChange, JobTrigger, Revision, Timestamp};
+use raptor_model::{
+    AppName, AppRecord, AppSpec, Attempt, FieldChange, JobTrigger, Revision, ServiceName, Timestamp,
+};
 
 use crate::app_fields::IntentFields;
 use crate::services::desired::{is_pre_start, job_kind, with_pre_start_jobs};
@@ -12,9 +14,9 @@ use crate::services::plan::JobKind;
 #[derive(Debug, Clone, Copy)]
 pub struct ServiceSelection<'a> {
     /// The services that the user has named. An empty list selects all services.
-    pub only: &'a [String],
+    pub only: &'a [ServiceName],
     /// The services that have a profile in the Compose file.
-    pub behind_profile: &'a BTreeSet<String>,
+    pub behind_profile: &'a BTreeSet<ServiceName>,
 }
 
 /// Returns the jobs that a deploy of `spec` as `attempt` must run.
@@ -26,7 +28,7 @@ pub fn due_jobs(
     spec: &AppSpec,
     attempt: &Attempt,
     ServiceSelection { only, behind_profile }: ServiceSelection<'_>,
-) -> BTreeSet<String> {
+) -> BTreeSet<ServiceName> {
     let empty = AppRecord::default();
     let record = record.unwrap_or(&empty);
     let changes_app =
@@ -37,7 +39,7 @@ pub fn due_jobs(
         .and_then(|revision| record.spec(revision))
         .map(with_pre_start_jobs);
     let spec = with_pre_start_jobs(spec);
-    let is_awaited_by_selection = |name: &String| {
+    let is_awaited_by_selection = |name: &ServiceName| {
         let mut services = spec.services.iter();
         services.any(|(other, service)| {
             service.depends_on.contains_key(name) && (only.is_empty() || only.contains(other))
@@ -69,7 +71,7 @@ pub fn due_jobs(
 /// Returns the changes that request one run of `job`. The job runs even if a user has stopped its
 /// previous run.
 pub fn trigger_changes(
-    app: &str,
+    app: &AppName,
     job: &str,
     revision: &Revision,
     at: Timestamp,
@@ -86,7 +88,7 @@ pub fn trigger_changes(
 ///
 /// A scheduled trigger is kept, because it expires by itself and is the only record of a missed
 /// run.
-pub fn trigger_cancellation_changes(app: &str, record: &AppRecord) -> Vec<FieldChange> {
+pub fn trigger_cancellation_changes(app: &AppName, record: &AppRecord) -> Vec<FieldChange> {
     let requested = record.intent.job_triggers.iter().filter(|(_, trigger)| !trigger.is_scheduled);
     requested.map(|(job, _)| IntentFields(app).job_triggers().entry(job).unset()).collect()
 }
@@ -103,7 +105,7 @@ mod tests {
     fn app(version: &str) -> AppSpec {
         let condition = DependencyCondition::CompletedSuccessfully;
         let web = ServiceSpec {
-            depends_on: [("migrate".to_owned(), Dependency { condition, ..Dependency::default() })]
+            depends_on: [("migrate".into(), Dependency { condition, ..Dependency::default() })]
                 .into(),
             pre_start: vec![LifecycleCommand::default()],
             ..ServiceSpec::default()
@@ -111,10 +113,9 @@ mod tests {
         let other =
             ServiceSpec { command: Some(vec![version.to_owned()]), ..ServiceSpec::default() };
         let mut spec = AppSpec::default();
-        spec.services.extend([("web".to_owned(), web), ("other".to_owned(), other)]);
-        spec.services.extend(
-            ["migrate", "seed", "reset"].map(|job| (job.to_owned(), ServiceSpec::default())),
-        );
+        spec.services.extend([("web".into(), web), ("other".into(), other)]);
+        spec.services
+            .extend(["migrate", "seed", "reset"].map(|job| (job.into(), ServiceSpec::default())));
         spec
     }
 
@@ -129,12 +130,12 @@ mod tests {
                 ..AppIntent::default()
             },
             observed: AppObservations {
-                observed_jobs: ["seed", "reset"].map(|job| (job.to_owned(), true)).into(),
+                observed_jobs: ["seed", "reset"].map(|job| (job.into(), true)).into(),
                 ..AppObservations::default()
             },
             last_good: Some(spec.revision()),
             job_runs: ["migrate", "seed", "reset"]
-                .map(|job| (job.to_owned(), [("1".to_owned(), run)].into()))
+                .map(|job| (job.into(), [("1".into(), run)].into()))
                 .into(),
             ..AppRecord::default()
         }
@@ -142,8 +143,8 @@ mod tests {
 
     fn due(record: Option<&AppRecord>, version: &str, only: &[&str]) -> String {
         let spec = app(version);
-        let behind_profile = &["reset".to_owned()].into();
-        let only: Vec<String> = only.iter().map(|name| (*name).to_owned()).collect();
+        let behind_profile = &["reset".into()].into();
+        let only: Vec<ServiceName> = only.iter().map(|name| (*name).into()).collect();
         let attempt = Attempt::new(&spec.revision(), 1);
         let jobs =
             due_jobs(record, &spec, &attempt, ServiceSelection { only: &only, behind_profile });
@@ -176,10 +177,10 @@ mod tests {
             let at = Timestamp::default();
             let trigger =
                 JobTrigger { at, revision: "a".into(), is_scheduled, follows_miss: false };
-            record.intent.job_triggers.insert(job.to_owned(), trigger);
+            record.intent.job_triggers.insert(job.into(), trigger);
         }
 
-        let cancelled = IntentFields("shop").job_triggers().entry("migrate").unset();
-        assert_eq!(trigger_cancellation_changes("shop", &record), [cancelled]);
+        let cancelled = IntentFields(&"shop".into()).job_triggers().entry("migrate").unset();
+        assert_eq!(trigger_cancellation_changes(&"shop".into(), &record), [cancelled]);
     }
 }

@@ -45,7 +45,8 @@ type Secrets = BTreeMap<String, String>;
 fn spec(version: u8, secrets: &Secrets) -> AppSpec {
     let value = version.to_string();
     let stored = secrets.iter().map(|(name, text)| (name.as_str(), text.as_str())).collect();
-    let name = compose_secret_name(&AppKey::new(b"key", APP), "shop-password", &value, &stored);
+    let name =
+        compose_secret_name(&AppKey::new(b"key", &APP.into()), "shop-password", &value, &stored);
 
     let secret = json!({"secret": name, "target": "/password", "mode": 0o400});
     let mount = json!({"target": "/db", "source": {"type": "volume", "name": "db"}});
@@ -64,7 +65,7 @@ fn writes(
     now: Timestamp,
 ) -> Vec<Vec<FieldChange>> {
     let deploy = DeployRecord::new("test".to_owned(), now, record.last_good.clone());
-    let history = HistoryChangeBuilder { app: APP, record };
+    let history = HistoryChangeBuilder { app: &APP.into(), record };
     let parent = history.current_generation_id(&VOLUME.into());
     let content = now.to_string();
     let owner = record.owners.get(VOLUME);
@@ -73,7 +74,7 @@ fn writes(
         Command::Deploy(version) => {
             let spec = spec(version, secrets);
             let deployed = Some(record).filter(|record| !record.is_removed());
-            let pruning = revision_pruning_changes(APP, record, &spec.revision());
+            let pruning = revision_pruning_changes(&APP.into(), record, &spec.revision());
             let (_, mut changes) = deploy_changes(deployed, &spec, me, &deploy);
 
             let name = &spec.services["db"].secrets[0].secret;
@@ -98,15 +99,15 @@ fn writes(
             let (oldest, _) = kept.min_by_key(|(_, deploy)| deploy.at).unwrap();
             let attempt = attempt_name(Some(record), oldest.revision());
             let json = &record.intent.revisions[oldest.revision()];
-            desired_attempt_changes(APP, Some(record), &attempt, json, &deploy, deploy.at)
+            desired_attempt_changes(&APP.into(), Some(record), &attempt, json, &deploy, deploy.at)
         }
-        Stop => vec![IntentFields(APP).stopped().entry("db").set(&true)],
-        Start => vec![IntentFields(APP).stopped().entry("db").unset()],
-        Scale(count) => vec![IntentFields(APP).scale().entry("db").set(&u32::from(count))],
+        Stop => vec![IntentFields(&APP.into()).stopped().entry("db").set(&true)],
+        Start => vec![IntentFields(&APP.into()).stopped().entry("db").unset()],
+        Scale(count) => vec![IntentFields(&APP.into()).scale().entry("db").set(&u32::from(count))],
         Remove => {
             let filled = BTreeSet::from([VOLUME.to_owned()]);
-            let apps = AppRecords::from([(APP.to_owned(), record.clone().into())]);
-            let mut changes = removal_changes(APP, &apps, &filled, now);
+            let apps = AppRecords::from([(APP.into(), record.clone().into())]);
+            let mut changes = removal_changes(&APP.into(), &apps, &filled, now);
             for name in secrets.keys() {
                 changes
                     .push(FieldChange::Unset { path: format!("secrets.{name}").parse().unwrap() });
@@ -127,12 +128,12 @@ fn writes(
         Recover | Move => return Vec::new(),
         Accept => {
             let mut changes =
-                vec![acceptance_change(APP, record, record.intent.desired.revision())];
+                vec![acceptance_change(&APP.into(), record, record.intent.desired.revision())];
             changes.extend(history.set_owner(&VOLUME.into(), *owner.unwrap_or(&me)));
             changes
         }
         Fail => vec![
-            ObservedFields(APP)
+            ObservedFields(&APP.into())
                 .failed()
                 .entry(&record.intent.desired)
                 .set(&AttemptFailure::default()),
@@ -280,7 +281,8 @@ fn check_secrets(merged: &AppRecord, secrets: &Secrets) {
 /// Asserts that the merge loses no writes to the volume. The writes of each side's owner must
 /// either be in the current data, or be on a member whose files raptor will check for lost writes.
 fn check_data(before: &[AppRecord; 2], merged: &AppRecord) {
-    let leftovers = leftovers(APP, merged);
+    let app = APP.into();
+    let leftovers = leftovers(&app, merged);
     let mut watched: BTreeSet<NodeId> = merged.owners.values().copied().collect();
     watched.extend(leftovers.iter().map(|leftover| leftover.generation.owner));
 
@@ -364,16 +366,16 @@ fn every_pair_of_commands_merges_and_keeps_the_owner_of_the_volume() {
 fn later_deploy_undoes_everything_that_an_earlier_removal_wrote() {
     // The removal also ends the history of this volume, because no revision has become ready.
     let mut partition = Partition::after(&[Command::Deploy(0)]);
-    let history = HistoryChangeBuilder { app: APP, record: &partition.record(0) };
+    let history = HistoryChangeBuilder { app: &APP.into(), record: &partition.record(0) };
     partition.write(0, &[history.set_owner(&VOLUME.into(), key(1).node_id()).unwrap()]);
     partition.heal();
 
     let record = partition.record(1);
-    let history = HistoryChangeBuilder { app: APP, record: &record };
+    let history = HistoryChangeBuilder { app: &APP.into(), record: &record };
     let pending =
         PendingDeletion { name: VOLUME.to_owned(), node: key(1).node_id(), is_container: true };
-    let apps = AppRecords::from([(APP.to_owned(), record.clone().into())]);
-    let mut removal = removal_changes(APP, &apps, &BTreeSet::new(), at(5));
+    let apps = AppRecords::from([(APP.into(), record.clone().into())]);
+    let mut removal = removal_changes(&APP.into(), &apps, &BTreeSet::new(), at(5));
     removal.push(history.set_pending_deletions(&[pending]));
     partition.write(1, &removal);
     assert!(partition.record(1).owners.is_empty());
@@ -391,7 +393,7 @@ fn volume_that_the_losing_removal_has_deleted_is_missing_and_not_new() {
     let mut partition = Partition::after(&FIVE_REVISIONS);
     let owner = partition.record(0).owners[VOLUME];
     partition.run(1, Remove);
-    let apps = AppRecords::from([(APP.to_owned(), partition.record(1).into())]);
+    let apps = AppRecords::from([(APP.into(), partition.record(1).into())]);
     let deleted = DeletedVolume { name: VOLUME, node: owner, had_files: true };
     partition.write(1, &deleted.document_changes(&apps, &MachineRecords::new()));
     assert!(partition.record(1).owners.is_empty());
@@ -406,20 +408,22 @@ fn volume_that_the_losing_removal_has_deleted_is_missing_and_not_new() {
 
 #[test]
 fn anonymous_volume_of_a_losing_redeploy_stays_in_use_and_the_redeploy_is_reported() {
-    let mount = UnnamedVolume { service: "db".to_owned(), slot: 1, target: "/cache".to_owned() };
+    let mount = UnnamedVolume { service: "db".into(), slot: 1, target: "/cache".to_owned() };
     let create = |partition: &mut Partition, side: usize, name: &str| {
         let record = partition.record(side);
-        let history = HistoryChangeBuilder { app: APP, record: &record };
+        let history = HistoryChangeBuilder { app: &APP.into(), record: &record };
         let owner = history.set_owner(&name.into(), key(1).node_id()).unwrap();
-        partition
-            .write(side, &[owner, OwnershipFields(APP).unnamed_volumes().entry(name).set(&mount)]);
+        partition.write(
+            side,
+            &[owner, OwnershipFields(&APP.into()).unnamed_volumes().entry(name).set(&mount)],
+        );
     };
     let mut partition = Partition::after(&FIVE_REVISIONS);
     create(&mut partition, 0, "old");
     partition.receive(0, 1);
 
     partition.run(1, Remove);
-    let apps = AppRecords::from([(APP.to_owned(), partition.record(1).into())]);
+    let apps = AppRecords::from([(APP.into(), partition.record(1).into())]);
     let deleted = DeletedVolume { name: "old", node: key(1).node_id(), had_files: true };
     partition.write(1, &deleted.document_changes(&apps, &MachineRecords::new()));
     partition.run(1, Command::Deploy(6));
@@ -483,7 +487,7 @@ fn failed_deploy_has_a_revision_to_return_to_after_a_concurrent_rollback() {
 #[test]
 fn write_that_was_planned_before_a_removal_does_not_reach_the_next_app() {
     let mut partition = Partition::after(&[Command::Deploy(0), Accept, Remove]);
-    partition.write(0, &[IntentFields(APP).stopped().entry("db").set(&true)]);
+    partition.write(0, &[IntentFields(&APP.into()).stopped().entry("db").set(&true)]);
     partition.run(0, Command::Deploy(0));
 
     let record = partition.heal();
@@ -495,7 +499,7 @@ fn write_that_was_planned_before_a_removal_does_not_reach_the_next_app() {
 fn owner_that_a_user_lets_continue_beats_a_concurrent_failover() {
     let mut partition = Partition::after(&FIVE_REVISIONS);
     let owner = key(1).node_id();
-    let history = HistoryChangeBuilder { app: APP, record: &partition.record(0) };
+    let history = HistoryChangeBuilder { app: &APP.into(), record: &partition.record(0) };
     let origin = DataOrigin::SameVolume { parent: history.current_generation_id(&VOLUME.into()) };
     partition.write(0, &[history.add_generation(&VOLUME.into(), owner, origin)]);
     partition.run(1, Recover);
@@ -510,12 +514,13 @@ fn pending_deletion_survives_a_merge_and_ends_with_its_volume() {
     let record = partition.record(0);
     let node = record.owners[VOLUME];
     let pending = [PendingDeletion { name: VOLUME.to_owned(), node, is_container: true }];
-    let change = HistoryChangeBuilder { app: APP, record: &record }.set_pending_deletions(&pending);
+    let change =
+        HistoryChangeBuilder { app: &APP.into(), record: &record }.set_pending_deletions(&pending);
     partition.write(0, &[change]);
     partition.heal();
     assert_eq!(partition.record(1).data.pending_deletions, pending);
 
-    let apps = AppRecords::from([(APP.to_owned(), partition.record(1).into())]);
+    let apps = AppRecords::from([(APP.into(), partition.record(1).into())]);
     let deleted = DeletedVolume { name: VOLUME, node, had_files: true };
     partition.write(1, &deleted.document_changes(&apps, &MachineRecords::new()));
     assert!(partition.record(1).data.pending_deletions.is_empty());

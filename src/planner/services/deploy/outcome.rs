@@ -1,7 +1,7 @@
 //! Derives the outcome of a deploy from the app's status.
 
-use raptor_model::Attempt;
 use raptor_model::gateway::ListenerError;
+use raptor_model::{Attempt, ServiceName};
 use serde::Serialize;
 
 use crate::services::status::{AppState, AppStatus, UnpublishedPort};
@@ -92,7 +92,7 @@ impl DeployOutcome {
 
     /// Turns a successful outcome into [`DeployResult::ServiceDown`] if a service has no ready task.
     /// Only the services in `only` count, unless it is empty.
-    pub fn fail_if_service_down(self, only: &[String]) -> Self {
+    pub fn fail_if_service_down(self, only: &[ServiceName]) -> Self {
         if self.result != DeployResult::Deployed {
             return self;
         }
@@ -177,7 +177,7 @@ mod tests {
             });
             let status = serde_json::from_value(status).unwrap();
             let outcome = DeployOutcome::of(Some(&status), &"b".into()).unwrap();
-            let only = Vec::from_iter(only.map(str::to_owned));
+            let only = Vec::from_iter(only.map(ServiceName::from));
             assert_eq!(outcome.fail_if_service_down(&only).result, expected, "{ready} {only:?}");
         }
     }

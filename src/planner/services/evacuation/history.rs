@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raptor_model::snapshot::{RepositoryId, RepositoryReport, Snapshot, SnapshotKind};
-use raptor_model::{Name, NodeId};
+use raptor_model::{AppName, Name, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::services::evacuation::{Departure, LeavingMember, LossReason};
@@ -158,7 +158,7 @@ impl LeavingMember<'_> {
         }
     }
 
-    fn record_history_loss(&mut self, app: &str, reason: LossReason) {
+    fn record_history_loss(&mut self, app: &AppName, reason: LossReason) {
         let is_listed = self
             .losses
             .iter()

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use raptor_model::Name;
 use raptor_model::shell::quote_for_hint;
+use raptor_model::{AppName, Name};
 use serde::{Deserialize, Serialize};
 
 use crate::services::volumes::project_volume_name;
@@ -14,7 +14,7 @@ pub struct Loss {
     /// The leaving member that has the data.
     pub member: Name,
     /// The app or module that the data belongs to, if that is known.
-    pub app: Option<String>,
+    pub app: Option<AppName>,
     /// The name of the data, which is usually a volume name or an absolute path.
     pub data: String,
     /// Why the data would be lost, which also determines the remedy.

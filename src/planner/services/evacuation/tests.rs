@@ -59,7 +59,7 @@ fn removing(leaving: &[u64]) -> Departure {
     };
     let departure = Departure {
         leaving: leaving.iter().map(|number| (node(*number), name(*number))).collect(),
-        apps: [("shop".to_owned(), record.into())].into(),
+        apps: [("shop".into(), record.into())].into(),
         reachable: [OWNER, STANDBY, THIRD].map(node).into(),
         // The scheduled snapshots are too old to count as history, unless a test says otherwise.
         now: Timestamp::from_millis(30 * 24 * HOUR_MS),
@@ -74,7 +74,7 @@ impl Departure {
     }
 
     fn with_snapshot(mut self, holder: u64, snapshot: Snapshot) -> Self {
-        let id = RepositoryId { app: "shop".to_owned(), owner: node(OWNER) };
+        let id = RepositoryId { app: "shop".into(), owner: node(OWNER) };
         self.repositories.push(RepositoryReport {
             id,
             holder: node(holder),
@@ -93,13 +93,13 @@ impl Departure {
 
     fn with_move_to(mut self, target: u64) -> Self {
         let planned = DataMove {
-            app: "shop".to_owned(),
+            app: "shop".into(),
             attempt: "a".into(),
             source: node(OWNER),
             source_name: name(OWNER),
             target: node(target),
             target_name: name(target),
-            services: ["db".to_owned()].into(),
+            services: ["db".into()].into(),
             keys: [VOLUME.into()].into(),
             volumes: [VOLUME.to_owned()].into(),
         };
@@ -342,9 +342,7 @@ fn old_volume_with_the_current_data_of_another_app_counts_only_for_that_app() {
         ..history.current().unwrap().clone()
     };
     history.generations.insert(moved_back.id(), moved_back);
-    departure
-        .apps
-        .insert("blog".to_owned(), AppRecord::default().with_volume_histories(data).into());
+    departure.apps.insert("blog".into(), AppRecord::default().with_volume_histories(data).into());
 
     assert_eq!(departure.reasons(), [LossReason::Unreachable]);
 }

@@ -1,7 +1,7 @@
 //! Checks that a revision publishes no port or route that is already in use.
 
 use raptor_model::service::PublishedPort;
-use raptor_model::{AppRecords, AppSpec};
+use raptor_model::{AppRecords, AppSpec, ServiceName};
 
 use crate::services::deploy::running_spec;
 use crate::services::exposure::{DuplicatePort, find_duplicate_port, find_port_conflict};
@@ -15,13 +15,13 @@ pub enum PortConflict {
         /// The port, as in `8080/tcp`.
         port: String,
         /// The names of the two services.
-        services: [String; 2],
+        services: [ServiceName; 2],
     },
     /// Another app publishes the port.
     #[error("{service}: port {port} is already used by {other}")]
     TakenPort {
         /// The service that asks for the port.
-        service: String,
+        service: ServiceName,
         /// The port, as in `8080/tcp`.
         port: String,
         /// The service that has the port, as `APP/SERVICE`.
@@ -31,7 +31,7 @@ pub enum PortConflict {
     #[error("{service}: {address} is already routed to {other}")]
     TakenRoute {
         /// The service that asks for the route.
-        service: String,
+        service: ServiceName,
         /// The host name and path, such as `shop.example.org/api`.
         address: String,
         /// The service that has the route, as `APP/SERVICE`.

@@ -22,7 +22,7 @@ impl World {
     fn new(mut port: Value) -> Self {
         port["target"] = json!(5432);
         let ports = vec![serde_json::from_value(port).unwrap()];
-        let services = [("db".to_owned(), ServiceSpec { ports, ..ServiceSpec::default() })].into();
+        let services = [("db".into(), ServiceSpec { ports, ..ServiceSpec::default() })].into();
         let record = AppRecord::default();
         let spec = AppSpec { services, ..AppSpec::default() };
         let mut world = Self { record, old: None, spec, members: BTreeMap::new() };
@@ -44,7 +44,7 @@ impl World {
     }
 
     fn place(&mut self, name: &str) {
-        self.record.observed.nodes.insert("db".to_owned(), [Self::id(name)].into());
+        self.record.observed.nodes.insert("db".into(), [Self::id(name)].into());
     }
 
     /// Deploys the app, consents to all public ports, and returns the questions that the deploy has
@@ -66,11 +66,9 @@ impl World {
             .members
             .iter()
             .filter(|(_, network)| port.host_ip.is_none_or(|ip| network.can_listen_on(ip)));
-        summarise_open_ports(
-            members.map(|(node, network)| {
-                (ExposureContext::of(&self.record, "db", *node, network), port)
-            }),
-        )
+        summarise_open_ports(members.map(|(node, network)| {
+            (ExposureContext::of(&self.record, &"db".into(), *node, network), port)
+        }))
     }
 
     fn lines(&self) -> Vec<String> {
@@ -194,7 +192,7 @@ fn port_of_another_app_is_taken_where_both_need_one_socket() {
     let app = |name: &str, port: &Value| {
         let mut port = port.clone();
         port.as_object_mut().unwrap().entry("published").or_insert(json!(80));
-        AppSpec { name: name.to_owned(), ..World::new(port).spec }
+        AppSpec { name: name.into(), ..World::new(port).spec }
     };
     let at = |ip| json!({"host_ip": ip});
     let on = |member| json!({"limits": {"members": [member]}});
@@ -228,11 +226,11 @@ fn port_of_another_app_is_taken_where_both_need_one_socket() {
             // The same rules apply to two services of one app.
             let mut both = new.clone();
             let mut second = first.services.values().next().unwrap().clone();
-            both.services.insert("second".to_owned(), second.clone());
+            both.services.insert("second".into(), second.clone());
             assert_eq!(find_duplicate_port(&both).is_some(), is_taken, "{one} {other}");
 
             second.replicas = Replicas::Count(0);
-            both.services.insert("second".to_owned(), second);
+            both.services.insert("second".into(), second);
             assert_eq!(find_duplicate_port(&both).is_some(), is_taken, "{one} {other}");
         }
     }

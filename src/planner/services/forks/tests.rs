@@ -86,7 +86,8 @@ impl Scenario {
     }
 
     fn members_with_leftovers(&self) -> Vec<u64> {
-        let found = leftovers("shop", &self.record);
+        let app = "shop".into();
+        let found = leftovers(&app, &self.record);
         let has_leftover =
             |number: &u64| found.iter().any(|leftover| leftover.generation.owner == node(*number));
         (1..=4).filter(has_leftover).collect()
@@ -95,7 +96,7 @@ impl Scenario {
     /// Reviews the repository, and returns the ids of its forks followed by the pending volumes.
     fn review(&mut self, reachable: &[u64]) -> Vec<String> {
         let review = ForkSearch {
-            repository: &RepositoryId { app: "shop".to_owned(), owner: node(1) },
+            repository: &RepositoryId { app: "shop".into(), owner: node(1) },
             owner_name: "a",
             record: &self.record,
             reachable: &reachable.iter().copied().map(node).collect(),
@@ -163,11 +164,7 @@ fn check_expires_when_a_later_recovery_goes_further_back() {
 fn gap_is_reported_until_the_former_owner_has_checked_its_files() {
     let problems = |scenario: &Scenario, is_reachable| {
         let member = |_| Some(FormerOwner { name: "a".parse().unwrap(), is_reachable });
-        leftover_problems(
-            &[("shop".to_owned(), scenario.record.clone().into())].into(),
-            member,
-            at(20),
-        )
+        leftover_problems(&[("shop".into(), scenario.record.clone().into())].into(), member, at(20))
     };
     let scenario = Scenario::new().with_generation(2, recovery_from(5));
 
@@ -181,7 +178,7 @@ fn gap_is_reported_until_the_former_owner_has_checked_its_files() {
 
     assert_eq!(
         leftover_problems(
-            &[("shop".to_owned(), scenario.record.clone().into())].into(),
+            &[("shop".into(), scenario.record.clone().into())].into(),
             |_| None,
             at(20)
         ),
@@ -195,7 +192,7 @@ fn old_volume_is_reported_if_its_fork_was_removed_with_the_holder() {
     let problems = |scenario: &Scenario, removed: u64| {
         let name_of =
             |member: NodeId| if member == node(removed) { None } else { "a".parse().ok() };
-        lost_fork_problems(&[("shop".to_owned(), scenario.record.clone().into())].into(), name_of)
+        lost_fork_problems(&[("shop".into(), scenario.record.clone().into())].into(), name_of)
     };
     let mut scenario =
         Scenario::new().with_generation(2, recovery_from(5)).first_owner_checks(true);

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raptor_model::NodeId;
+use raptor_model::{AppName, NodeId, ServiceName};
 
 use crate::services::plan::task_start::TaskStart;
 use crate::services::plan::{AppView, BlockedService, ServicePlan, Step, TaskState, TaskView};
@@ -39,8 +39,8 @@ pub struct RescheduleLimitInput {
 /// Limits the number of tasks that start on each member at once after several members were lost.
 /// Removes the excess starts from `plans`, and gives priority to services that have no task at all.
 pub(super) fn throttle_rescheduling(
-    plans: &mut BTreeMap<String, ServicePlan>,
-    views: &BTreeMap<String, AppView>,
+    plans: &mut BTreeMap<AppName, ServicePlan>,
+    views: &BTreeMap<AppName, AppView>,
     input: &RescheduleLimitInput,
 ) {
     if input.loss_ages.iter().filter(|age| **age < LOSS_WINDOW).count() < LOSSES_MIN {
@@ -88,8 +88,8 @@ struct PostponableStart {
 /// Starts for a deploy are never postponed. Neither are jobs and tasks with data, because the plan
 /// records their member in the document. Nor are `stop-first` services, whose old task may just
 /// have been stopped.
-fn replacements(app: &str, view: &AppView, plan: &ServicePlan) -> Vec<PostponableStart> {
-    let mut services_with_tasks: BTreeSet<String> =
+fn replacements(app: &AppName, view: &AppView, plan: &ServicePlan) -> Vec<PostponableStart> {
+    let mut services_with_tasks: BTreeSet<ServiceName> =
         view.tasks.iter().map(|task| task.service.clone()).collect();
     let mut replacements = Vec::new();
 
@@ -141,8 +141,11 @@ mod tests {
     }
 
     fn start_counts_with(apps: &[AppView], input: &RescheduleLimitInput) -> Vec<usize> {
-        let views =
-            apps.iter().enumerate().map(|(index, app)| (index.to_string(), app.clone())).collect();
+        let views = apps
+            .iter()
+            .enumerate()
+            .map(|(index, app)| (index.to_string().into(), app.clone()))
+            .collect();
         let mut plans = plan_all(&views, &members(1));
         throttle_rescheduling(&mut plans, &views, input);
         plans.values().map(|plan| plan.steps.len()).collect()
@@ -180,8 +183,10 @@ mod tests {
     fn ignored_starts_do_not_stop_a_lone_survivor() {
         let apps = [deployed(20, Vec::new())];
         let ignored_by = |member, age| {
-            let start =
-                |slot| TaskStart { slot: ServiceSlot::new("0", "web", slot), node: node(member) };
+            let start = |slot| TaskStart {
+                slot: ServiceSlot::new(&"0".into(), &"web".into(), slot),
+                node: node(member),
+            };
             let order_ages = (1..=8).map(|slot| (start(slot), age)).collect();
             RescheduleLimitInput { loss_ages: TWO_LOSSES.to_vec(), order_ages }
         };

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::NodeId;
+use raptor_model::{AppName, NodeId, ServiceName};
 use serde::{Deserialize, Serialize};
 
 use crate::services::plan::dry_run::simulate_until_settled;
@@ -27,7 +27,7 @@ pub struct DrainForecast {
 /// Predicts which services a drain of `sources` does not move, by running the planner as if `moves`
 /// were done.
 pub fn forecast_drain(
-    mut views: BTreeMap<String, AppView>,
+    mut views: BTreeMap<AppName, AppView>,
     mut members: MemberViews,
     sources: &BTreeSet<NodeId>,
     moves: &[DataMove],
@@ -71,7 +71,7 @@ pub fn forecast_drain(
 fn services_on<'a>(
     view: &'a AppView,
     nodes: &'a BTreeSet<NodeId>,
-) -> impl Iterator<Item = (&'a String, &'a ServiceTarget)> {
+) -> impl Iterator<Item = (&'a ServiceName, &'a ServiceTarget)> {
     view.services().filter(|(service, target)| {
         let mut tasks =
             view.tasks.iter().filter(|task| task.service == **service && task.is_alive());
@@ -84,7 +84,7 @@ fn immovable_reason(
     view: &AppView,
     others: &MemberViews,
     plan: &ServicePlan,
-    service: &str,
+    service: &ServiceName,
     target: &ServiceTarget,
 ) -> String {
     if !others.values().any(|member| member.is_alive) {
@@ -100,7 +100,7 @@ fn immovable_reason(
         return format!("apart from this member, {error}");
     }
 
-    match plan.waiting.iter().find(|waiting| waiting.service == service) {
+    match plan.waiting.iter().find(|waiting| waiting.service == *service) {
         Some(waiting) => waiting.reason.clone(),
         None => "its other tasks are not ready".to_owned(),
     }

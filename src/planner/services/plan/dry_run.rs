@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raptor_model::NodeId;
+use raptor_model::{AppName, NodeId, ServiceName};
 
 use crate::services::plan::view::{AppView, DrainState, ProgramState, TaskState, TaskView};
 use crate::services::plan::{MemberViews, ServicePlan, Step, plan, plan_all};
@@ -33,9 +33,9 @@ pub fn dry_run(mut view: AppView, members: &MemberViews) -> Vec<Step> {
 /// Changes `views` as if the planner had run until it has nothing left to do. Returns the last plan
 /// of each app.
 pub(super) fn simulate_until_settled(
-    views: &mut BTreeMap<String, AppView>,
+    views: &mut BTreeMap<AppName, AppView>,
     members: &MemberViews,
-) -> BTreeMap<String, ServicePlan> {
+) -> BTreeMap<AppName, ServicePlan> {
     let mut plans = BTreeMap::new();
     for _ in 0..ROUNDS_MAX {
         plans = plan_all(views, members);
@@ -117,7 +117,7 @@ fn pass_time(view: &mut AppView) -> bool {
     view.tasks.retain(|task| task.state != TaskState::Stopping);
     let mut has_changed = view.tasks.len() < count;
     let runs = view.job_runs.iter().filter(|(_, run)| run.state.is_active());
-    let jobs: Vec<&String> = runs.map(|((service, _), _)| service).collect();
+    let jobs: Vec<&ServiceName> = runs.map(|((service, _), _)| service).collect();
     for task in &mut view.tasks {
         if matches!(task.traffic, DrainState::DrainPending | DrainState::Draining) {
             task.traffic = DrainState::Drained;
@@ -155,7 +155,7 @@ mod tests {
             monitor: Duration::from_secs(2),
             ..ServiceTarget::default()
         };
-        let services = |target| BTreeMap::from([("web".to_owned(), target)]);
+        let services = |target| BTreeMap::from([("web".into(), target)]);
         let revisions = BTreeMap::from([
             ("a".into(), services(target("1"))),
             ("b".into(), services(target("2"))),

@@ -1,7 +1,7 @@
 //! Decides whether a deploy attempt has failed.
 
-use raptor_model::AttemptFailure;
 use raptor_model::service::FailureAction;
+use raptor_model::{AttemptFailure, ServiceName};
 use std::time::Duration;
 
 use crate::services::plan::placement::{MemberViews, Placer, why_no_member_is_able};
@@ -51,7 +51,7 @@ pub(super) fn find(
     obstacle: Option<AttemptFailure>,
 ) -> Option<Step> {
     let services = view.revisions.get(view.target_revision())?;
-    let fail = |name: &str, reason: String, task: Option<&TaskView>| Step::Fail {
+    let fail = |name: &ServiceName, reason: String, task: Option<&TaskView>| Step::Fail {
         attempt: view.desired.clone(),
         task: task.map(|task| (task.id.clone(), task.node)),
         failure: AttemptFailure::new(name, reason),
@@ -212,7 +212,7 @@ fn may_be_caused_by_dependency(view: &AppView, need: &ServiceDependency, task: &
 
 /// Returns the longest time for which a current task of `service` has been ready, or `None` if no
 /// task is ready.
-fn ready_for(view: &AppView, service: &str) -> Option<Duration> {
+fn ready_for(view: &AppView, service: &ServiceName) -> Option<Duration> {
     let lasted = |task: &TaskView| match task.state {
         TaskState::Ready { lasted } => Some(lasted),
         _ => None,
@@ -225,7 +225,7 @@ fn ready_for(view: &AppView, service: &str) -> Option<Duration> {
 fn misplaced_data(
     view: &AppView,
     members: &MemberViews,
-    name: &str,
+    name: &ServiceName,
     target: &ServiceTarget,
 ) -> Option<String> {
     if !target.is_pinned_to_member() || view.has_identical_settings(name) {

@@ -5,7 +5,7 @@
 //! something *before* its successor starts must pass the [`FetchGate`]. So must a start on a
 //! stand-in; see [`super::stand_ins`].
 
-use raptor_model::AttemptFailure;
+use raptor_model::{AttemptFailure, ServiceName};
 use std::collections::BTreeSet;
 
 use raptor_model::NodeId;
@@ -18,7 +18,7 @@ use crate::services::plan::{BlockedService, ServicePlan, Step, is_met, volumes_f
 /// A task that has not been started yet.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct UnstartedTask<'a> {
-    pub(super) service: &'a str,
+    pub(super) service: &'a ServiceName,
     pub(super) slot: u32,
     pub(super) node: NodeId,
 }
@@ -26,7 +26,7 @@ pub(super) struct UnstartedTask<'a> {
 /// A fetch that has not succeeded yet.
 struct PendingFetch<'a> {
     /// The service whose update waits for the fetch.
-    blocked: &'a str,
+    blocked: &'a ServiceName,
     successor: UnstartedTask<'a>,
     /// The progress of the fetch, or `None` if the member has not begun it.
     state: Option<&'a FetchState>,
@@ -110,7 +110,7 @@ impl<'a> FetchGate<'a> {
 
     /// Returns true if a failed fetch blocks `service`, and the deploy goes on without that
     /// service.
-    pub(super) fn is_stuck(&self, service: &str) -> bool {
+    pub(super) fn is_stuck(&self, service: &ServiceName) -> bool {
         let mut own = self.awaited.iter().filter(|awaited| awaited.blocked == service);
         own.any(|awaited| matches!(awaited.state, Some(FetchState::Failed { .. })))
             && !self.fails_deploy(service)
@@ -159,7 +159,7 @@ impl<'a> FetchGate<'a> {
 
     /// Returns true if the member of `successor` has its image and files. Otherwise records that
     /// the service `blocked` waits for that fetch.
-    fn require(&mut self, blocked: &'a str, successor: UnstartedTask<'a>) -> bool {
+    fn require(&mut self, blocked: &'a ServiceName, successor: UnstartedTask<'a>) -> bool {
         let state = self.view.fetch_state(successor.service, successor.slot, successor.node);
         if state == Some(&FetchState::Done) {
             return true;
@@ -176,8 +176,8 @@ impl<'a> FetchGate<'a> {
     /// placement can be predicted.
     fn require_service(
         &mut self,
-        blocked: &'a str,
-        service: &'a str,
+        blocked: &'a ServiceName,
+        service: &'a ServiceName,
         fallback: NodeId,
         placer: &Placer<'a>,
     ) -> bool {
@@ -201,7 +201,7 @@ impl<'a> FetchGate<'a> {
     ///
     /// These are `stopped` itself, its unmet dependencies, such as migrations, and the services
     /// that share its network.
-    fn services_in_outage(&self, stopped: &'a str) -> BTreeSet<&'a str> {
+    fn services_in_outage(&self, stopped: &'a ServiceName) -> BTreeSet<&'a ServiceName> {
         let mut found = BTreeSet::new();
         let mut queue = vec![stopped];
         while let Some(service) = queue.pop() {
@@ -211,17 +211,17 @@ impl<'a> FetchGate<'a> {
             }
 
             let unmet = target.needs.iter().filter(|need| !is_met(need, self.view));
-            queue.extend(unmet.map(|need| need.service.as_str()));
+            queue.extend(unmet.map(|need| &need.service));
             let followers = self
                 .view
                 .services()
                 .filter(|(_, other)| other.network_of.as_deref() == Some(service));
-            queue.extend(followers.map(|(name, _)| name.as_str()));
+            queue.extend(followers.map(|(name, _)| name));
         }
         found
     }
 
-    fn fails_deploy(&self, service: &str) -> bool {
+    fn fails_deploy(&self, service: &ServiceName) -> bool {
         let Some(target) = self.view.service(service) else { return false };
         !is_optional(target) && (target.job.is_some() || self.view.needs_new_tasks(service))
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::snapshot::{RepositoryReport, VolumeProtectionStatus};
-use raptor_model::{AppRecord, AppRecords, Name, NodeId, Purpose, Timestamp};
+use raptor_model::{AppName, AppRecord, AppRecords, Name, NodeId, Purpose, ServiceName, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::services::plan::dry_run::simulate_until_settled;
@@ -19,11 +19,11 @@ pub struct AssumedFailure<'a> {
     /// All members, including those in `dead`.
     pub members: &'a MemberViews,
     /// The current state of each app, by app name.
-    pub views: &'a BTreeMap<String, AppView>,
+    pub views: &'a BTreeMap<AppName, AppView>,
     /// All apps, including removed apps that have left data.
     pub records: &'a AppRecords,
     /// The current replication status of the volumes, by app name.
-    pub copies: BTreeMap<&'a str, &'a [VolumeProtectionStatus]>,
+    pub copies: BTreeMap<&'a AppName, &'a [VolumeProtectionStatus]>,
     /// The snapshots on the surviving members.
     pub repositories: &'a [RepositoryReport],
 }
@@ -45,9 +45,9 @@ pub struct AppForecast {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceForecast {
     /// The name of the app.
-    pub app: String,
+    pub app: AppName,
     /// The name of the service within the app.
-    pub service: String,
+    pub service: ServiceName,
     /// The member of each task before the failure, sorted by name.
     pub before: Vec<Name>,
     /// The member of each task after the failure, sorted by name.
@@ -60,7 +60,7 @@ pub struct ServiceForecast {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeForecast {
     /// The name of the app.
-    pub app: String,
+    pub app: AppName,
     /// The name of the volume, or an absolute path.
     pub volume: String,
     /// The member that has the data now, or `None` if that member has been evicted.
@@ -134,7 +134,7 @@ impl AssumedFailure<'_> {
     }
 
     /// Returns the last plan of each app, or no plans if no member could be the coordinator.
-    fn settle(&self, views: &mut BTreeMap<String, AppView>) -> BTreeMap<String, ServicePlan> {
+    fn settle(&self, views: &mut BTreeMap<AppName, AppView>) -> BTreeMap<AppName, ServicePlan> {
         let mut members = self.members.clone();
         for (node, member) in &mut members {
             member.is_alive &= !self.dead.contains(node);
@@ -164,7 +164,7 @@ impl AssumedFailure<'_> {
 
     /// Explains why no survivor could run one of the `services` of `app`. Returns `None` if all of
     /// them could run.
-    fn recovery_obstacle(&self, app: &str, services: &[String]) -> Option<String> {
+    fn recovery_obstacle(&self, app: &AppName, services: &[ServiceName]) -> Option<String> {
         let view = self.views.get(app)?;
         let mut survivors = self.members.clone();
         survivors.retain(|node, _| !self.dead.contains(node));
@@ -175,12 +175,12 @@ impl AssumedFailure<'_> {
         })
     }
 
-    fn task_members(&self, view: &AppView, service: &str) -> Vec<Name> {
+    fn task_members(&self, view: &AppView, service: &ServiceName) -> Vec<Name> {
         let mut names: Vec<Name> = view
             .tasks
             .iter()
             .filter(|task| {
-                task.service == service && task.is_alive() && !task.is_draining_or_stopping()
+                task.service == *service && task.is_alive() && !task.is_draining_or_stopping()
             })
             .filter_map(|task| self.name_of(task.node))
             .collect();
@@ -192,7 +192,7 @@ impl AssumedFailure<'_> {
     /// owner in `view`.
     fn volumes(
         &self,
-        app: &str,
+        app: &AppName,
         record: &AppRecord,
         mut view: Option<&mut AppView>,
     ) -> Vec<VolumeForecast> {

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use raptor_model::service::FailureAction;
-use raptor_model::{JobRun, JobState, Timestamp};
+use raptor_model::{JobRun, JobState, ServiceName, Timestamp};
 
 use crate::services::plan::fetches::FetchGate;
 use crate::services::plan::placement::{MemberViews, Placer};
@@ -26,19 +26,25 @@ const RETRY_TIME: Duration = Duration::from_secs(60);
 
 /// Returns when the job `service` was triggered, or `None` if it has no trigger for the target
 /// revision.
-fn trigger(view: &AppView, service: &str) -> Option<Timestamp> {
+fn trigger(view: &AppView, service: &ServiceName) -> Option<Timestamp> {
     let trigger = view.job_triggers.get(service)?;
     if trigger.revision == *view.target_revision() { Some(trigger.at) } else { None }
 }
 
-fn runs_of<'a>(view: &'a AppView, service: &'a str) -> impl Iterator<Item = (u32, &'a JobRun)> {
+fn runs_of<'a>(
+    view: &'a AppView,
+    service: &'a ServiceName,
+) -> impl Iterator<Item = (u32, &'a JobRun)> {
     let runs = view.job_runs.iter().filter(move |((name, _), _)| name == service);
     runs.map(|((_, slot), run)| (*slot, run))
 }
 
 /// Returns the runs that the latest request to run the job `service` has started, each with its
 /// replica number. Returns `None` if the target revision has no such request.
-fn triggered_runs<'a>(view: &'a AppView, service: &'a str) -> Option<Vec<(u32, &'a JobRun)>> {
+fn triggered_runs<'a>(
+    view: &'a AppView,
+    service: &'a ServiceName,
+) -> Option<Vec<(u32, &'a JobRun)>> {
     let trigger = trigger(view, service)?;
     Some(runs_of(view, service).filter(|(_, run)| run.trigger == Some(trigger)).collect())
 }
@@ -47,9 +53,14 @@ fn run_of<'a>(view: &'a AppView, task: &TaskView) -> Option<&'a JobRun> {
     view.job_runs.get(&(task.service.clone(), task.slot)).filter(|run| run.node == task.node)
 }
 
-fn task_of<'a>(view: &'a AppView, service: &str, slot: u32, run: &JobRun) -> Option<&'a TaskView> {
+fn task_of<'a>(
+    view: &'a AppView,
+    service: &ServiceName,
+    slot: u32,
+    run: &JobRun,
+) -> Option<&'a TaskView> {
     let mut tasks = view.tasks.iter();
-    tasks.find(|task| task.service == service && task.slot == slot && task.node == run.node)
+    tasks.find(|task| task.service == *service && task.slot == slot && task.node == run.node)
 }
 
 /// Returns whether `task` belongs to a job run that is in progress. Only a user may stop such a
@@ -74,7 +85,7 @@ pub(super) fn changed_runs(view: &AppView, members: &MemberViews) -> JobRuns {
 fn next_state(
     view: &AppView,
     members: &MemberViews,
-    service: &str,
+    service: &ServiceName,
     slot: u32,
     run: &JobRun,
 ) -> JobState {
@@ -142,7 +153,7 @@ fn next_state(
 }
 
 /// Returns whether a rollback or a later deploy has withdrawn a run before it was seen to begin.
-fn is_withdrawn(view: &AppView, service: &str, run: &JobRun) -> bool {
+fn is_withdrawn(view: &AppView, service: &ServiceName, run: &JobRun) -> bool {
     // The trigger of a schedule is gone after a minute, and its run may still be fetching the
     // image.
     let is_scheduled =
@@ -205,7 +216,7 @@ pub(super) fn detect_undeclared_jobs(index: &TaskIndex<'_>, plan: &mut ServicePl
 /// the job depends. After a rollback, it also waits for a job that still prepares its data.
 pub(super) fn wait_reason(
     tasks: &TaskIndex<'_>,
-    name: &str,
+    name: &ServiceName,
     target: &ServiceTarget,
 ) -> Option<String> {
     if target.job.is_some() {
@@ -215,13 +226,13 @@ pub(super) fn wait_reason(
         .of_service(name)
         .iter()
         .any(|task| task.fingerprint != target.fingerprint && task.is_serving());
-    let needs_service = |job: &String| {
+    let needs_service = |job: &ServiceName| {
         let mut targets = tasks.view.revisions.values().filter_map(|services| services.get(job));
-        targets.any(|job| job.needs.iter().any(|need| need.service == name))
+        targets.any(|job| job.needs.iter().any(|need| need.service == *name))
     };
     let is_down = !tasks.of_service(name).iter().any(|task| task.is_alive());
     let must_wait = |job: &&&TaskView| {
-        job.service == name
+        job.service == *name
             || (would_stop && needs_service(&job.service))
             || (is_down && !tasks.view.is_deploying() && prepares_data(tasks.view, job, name))
     };
@@ -230,7 +241,7 @@ pub(super) fn wait_reason(
 }
 
 /// Returns whether the task `job` writes data of `service`, which must not run at the same time.
-fn prepares_data(view: &AppView, job: &TaskView, service: &str) -> bool {
+fn prepares_data(view: &AppView, job: &TaskView, service: &ServiceName) -> bool {
     let awaits_job = |need: &ServiceDependency| {
         need.service == job.service && need.condition == Condition::Completed
     };
@@ -371,7 +382,7 @@ fn trust_in_member_of(members: &MemberViews, run: &JobRun) -> ReportTrust {
 pub(super) fn explain_failure<'a>(
     view: &'a AppView,
     members: &MemberViews,
-    name: &str,
+    name: &ServiceName,
 ) -> Option<(String, Option<&'a TaskView>)> {
     let trigger = trigger(view, name)?;
     runs_of(view, name).find_map(|(slot, run)| {

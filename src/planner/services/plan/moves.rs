@@ -3,7 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::{AppRecord, AppRecords, Attempt, DataKey, Name, NodeId, Purpose};
+use raptor_model::{
+    AppName, AppRecord, AppRecords, Attempt, DataKey, Name, NodeId, Purpose, ServiceName,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::services::desired::owning_service;
@@ -19,7 +21,7 @@ use crate::services::volumes::{
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataMove {
     /// The name of the app.
-    pub app: String,
+    pub app: AppName,
     /// The app's deploy attempt when the move was planned. A later deploy may need other data, so
     /// it aborts the move.
     pub attempt: Attempt,
@@ -32,7 +34,7 @@ pub struct DataMove {
     /// The name of `target`, for messages.
     pub target_name: Name,
     /// The services that move with the data.
-    pub services: BTreeSet<String>,
+    pub services: BTreeSet<ServiceName>,
     /// The keys in [`raptor_model::AppRecord::owners`] whose owner changes.
     pub keys: BTreeSet<DataKey>,
     /// The names of the volumes to transfer. This may be empty for an exclusive service.
@@ -73,11 +75,11 @@ enum MoveError {
     #[error("raptor does not copy {volume} ({reason})")]
     NotCopied { volume: String, reason: String },
     #[error("the app {app} also uses {volume}")]
-    SharedWithApp { volume: String, app: String },
+    SharedWithApp { volume: String, app: AppName },
     #[error("a global service also uses {key}")]
     SharedWithGlobalService { key: String },
     #[error("it uses the network of {leader}, which has no data to follow")]
-    LeaderStays { leader: String },
+    LeaderStays { leader: ServiceName },
     #[error(
         "the member with its data is unreachable; run `raptor volume recover {volume}` to start from a copy"
     )]
@@ -117,13 +119,13 @@ enum DestinationError {
     #[error("does not match the placement rules in the Compose file")]
     NotSelected,
     #[error("cannot run {service} ({cause})")]
-    CannotPlace { service: String, cause: Box<PlacementError> },
+    CannotPlace { service: ServiceName, cause: Box<PlacementError> },
 }
 
 /// Services that must move together, and the ownership keys of their data on one member.
 #[derive(Default)]
 struct MoveGroup<'a> {
-    services: BTreeMap<&'a str, &'a ServiceTarget>,
+    services: BTreeMap<&'a ServiceName, &'a ServiceTarget>,
     keys: BTreeSet<DataKey>,
 }
 
@@ -139,7 +141,7 @@ pub struct MovePlanner<'a> {
 
 impl<'a> MovePlanner<'a> {
     /// Adds the moves that bring all data of `service` to `target`.
-    pub fn move_service(&self, service: &str, target: NodeId, plan: &mut MovePlan) {
+    pub fn move_service(&self, service: &ServiceName, target: NodeId, plan: &mut MovePlan) {
         if self.view.service(service).is_some_and(|service| service.is_global && service.has_data) {
             let reason = "it is a global service, with separate data on each member";
             plan.staying.insert(format!("{}/{service}", self.view.name), reason.to_owned());
@@ -176,7 +178,7 @@ impl<'a> MovePlanner<'a> {
                 continue;
             }
 
-            let mut unit = MoveGroup { services: [(name.as_str(), target)].into(), keys };
+            let mut unit = MoveGroup { services: [(name, target)].into(), keys };
             let joined: Vec<_> =
                 units.extract_if(.., |other| self.must_move_together(&unit, other)).collect();
             for other in joined {
@@ -196,7 +198,7 @@ impl<'a> MovePlanner<'a> {
         };
         let follows = |one: &MoveGroup<'_>, other: &MoveGroup<'_>| {
             let mut leaders =
-                one.services.values().filter_map(|service| service.network_of.as_deref());
+                one.services.values().filter_map(|service| service.network_of.as_ref());
             leaders.any(|leader| other.services.contains_key(leader))
         };
         !names(one).is_disjoint(&names(other)) || follows(one, other) || follows(other, one)
@@ -213,7 +215,7 @@ impl<'a> MovePlanner<'a> {
     ) {
         let app = &self.view.name;
         let Some(record) = self.apps.get(app) else { return };
-        let services = unit.services.keys().map(|name| owning_service(name).to_owned());
+        let services = unit.services.keys().map(|name| owning_service(name));
         let volumes = volumes_with(app, record, &unit.keys);
         let planned = self.check_source(unit, source, record, &volumes).and_then(|source_name| {
             let standbys = record.ownership.standbys.get(&source).cloned().unwrap_or_default();
@@ -272,8 +274,7 @@ impl<'a> MovePlanner<'a> {
             return Err(MoveError::SharedWithGlobalService { key: key.to_string() });
         }
 
-        let mut leaders =
-            unit.services.values().filter_map(|service| service.network_of.as_deref());
+        let mut leaders = unit.services.values().filter_map(|service| service.network_of.as_ref());
         if let Some(leader) = leaders.find(|leader| !unit.services.contains_key(leader)) {
             return Err(MoveError::LeaderStays { leader: leader.to_owned() });
         }
@@ -339,7 +340,7 @@ impl<'a> MovePlanner<'a> {
         &self,
         node: NodeId,
         member: &MemberView,
-        service: &str,
+        service: &ServiceName,
         target: &ServiceTarget,
     ) -> Option<DestinationError> {
         if member.is_alive
@@ -368,7 +369,7 @@ impl<'a> MovePlanner<'a> {
     }
 }
 
-fn volumes_with(app: &str, record: &AppRecord, keys: &BTreeSet<DataKey>) -> Vec<AppVolume> {
+fn volumes_with(app: &AppName, record: &AppRecord, keys: &BTreeSet<DataKey>) -> Vec<AppVolume> {
     let mut volumes = volumes_of(app, record);
     volumes.retain(|volume| !volume.ownership_keys.is_disjoint(keys));
     volumes
@@ -444,7 +445,7 @@ mod tests {
         let planner = MovePlanner { apps: &apps, view: &view, members };
         let mut plan = MovePlan::default();
         match service {
-            Some(service) => planner.move_service(service, node(2), &mut plan),
+            Some(service) => planner.move_service(&service.into(), node(2), &mut plan),
             None => planner.drain(node(1), &mut plan),
         }
         let join = |set: &BTreeSet<String>| set.iter().cloned().collect::<Vec<_>>().join("+");
@@ -452,7 +453,7 @@ mod tests {
             assert_eq!(planned.current_volumes(record).unwrap().len(), planned.volumes.len());
             format!(
                 "{} with {} to {}",
-                join(&planned.services),
+                join(&planned.services.iter().map(ToString::to_string).collect()),
                 join(&planned.volumes),
                 planned.target_name
             )

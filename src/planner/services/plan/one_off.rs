@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use raptor_model::{DataKey, NodeId};
+use raptor_model::{AppName, DataKey, NodeId, ServiceName};
 
 use crate::services::plan::placement::{MemberViews, PlacementError, Placer};
 use crate::services::plan::view::{AppView, HostResource};
@@ -17,9 +17,9 @@ pub enum OneOffError {
     #[error("it must not run twice; stop it first with `raptor service stop {app}/{service}`")]
     Exclusive {
         /// The name of the app.
-        app: String,
+        app: AppName,
         /// The name of the exclusive service.
-        service: String,
+        service: ServiceName,
     },
     /// No member can run the task.
     #[error(transparent)]
@@ -39,14 +39,14 @@ pub enum OneOffError {
 pub fn place_one_off(
     view: &AppView,
     members: &MemberViews,
-    service: &str,
+    service: &ServiceName,
 ) -> Result<(NodeId, BTreeMap<DataKey, NodeId>), OneOffError> {
     let mut target = view.service(service).ok_or(OneOffError::UnknownService)?.clone();
     let mut running_members = members.clone();
     running_members.retain(|node, _| {
         view.tasks
             .iter()
-            .any(|task| task.service == service && task.node == *node && task.is_alive())
+            .any(|task| task.service == *service && task.node == *node && task.is_alive())
     });
     let is_exclusive =
         target.holds.iter().any(|resource| matches!(resource, HostResource::Exclusive(_)));

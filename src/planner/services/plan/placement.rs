@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::{
-    AttemptFailure, DataKey, Labels, MemberAttributes, Name, NodeId, Purpose, Role,
+    AttemptFailure, DataKey, Labels, MemberAttributes, Name, NodeId, Purpose, Role, ServiceName,
 };
 
 use crate::services::desired::owning_service;
@@ -241,8 +241,8 @@ pub(super) fn why_no_member_is_able(
 }
 
 /// Returns the member of the first task of `service` that is neither finished nor draining.
-pub(super) fn first_active_task_member(view: &AppView, service: &str) -> Option<NodeId> {
-    let mut tasks = view.tasks.iter().filter(|task| task.service == service && task.is_alive());
+pub(super) fn first_active_task_member(view: &AppView, service: &ServiceName) -> Option<NodeId> {
+    let mut tasks = view.tasks.iter().filter(|task| task.service == *service && task.is_alive());
     tasks.find(|task| task.traffic == DrainState::Open).map(|task| task.node)
 }
 
@@ -250,13 +250,17 @@ pub(super) fn first_active_task_member(view: &AppView, service: &str) -> Option<
 ///
 /// Returns `None` if the service is global, is tied to its data or to another service, or fits on
 /// no other member.
-pub fn fallback_member(view: &AppView, members: &MemberViews, service: &str) -> Option<NodeId> {
+pub fn fallback_member(
+    view: &AppView,
+    members: &MemberViews,
+    service: &ServiceName,
+) -> Option<NodeId> {
     let target = view.service(service)?;
     if target.is_pinned_to_member() || target.is_global || target.network_of.is_some() {
         return None;
     }
     let mut others = members.clone();
-    for task in view.tasks.iter().filter(|task| task.service == service) {
+    for task in view.tasks.iter().filter(|task| task.service == *service) {
         others.remove(&task.node);
     }
     Placer::new(view, &others).best(service, target, &[]).ok()
@@ -266,7 +270,7 @@ pub fn fallback_member(view: &AppView, members: &MemberViews, service: &str) -> 
 pub fn members_without_image<'a>(
     view: &AppView,
     members: &'a MemberViews,
-    service: &str,
+    service: &ServiceName,
 ) -> Vec<&'a MemberView> {
     let Some(target) = view.service(service) else { return Vec::new() };
     let lacking = members.iter().filter(|(node, member)| {
@@ -283,13 +287,13 @@ pub fn members_without_image<'a>(
 ///
 /// A task and its successor count as one replica, so that an update needs no spare capacity. Tasks
 /// for which the revision has no slot are about to stop, and do not count.
-pub(super) fn replica_members(view: &AppView) -> BTreeMap<(&str, u32), NodeId> {
+pub(super) fn replica_members(view: &AppView) -> BTreeMap<(&ServiceName, u32), NodeId> {
     let mut replicas = BTreeMap::new();
     for task in view.tasks.iter().filter(|task| task.is_alive() && task.traffic == DrainState::Open)
     {
         let has_place = |target: &&ServiceTarget| target.is_global || task.slot <= target.replicas;
         let Some(target) = view.service(&task.service).filter(has_place) else { continue };
-        let node = replicas.entry((task.service.as_str(), task.slot)).or_insert(task.node);
+        let node = replicas.entry((&task.service, task.slot)).or_insert(task.node);
         if task.fingerprint == target.fingerprint {
             *node = task.node;
         }
@@ -304,17 +308,17 @@ pub(super) struct Placer<'a> {
     view: &'a AppView,
     members: &'a MemberViews,
     /// The member and the service of each task that this plan starts.
-    added: Vec<(NodeId, &'a str)>,
+    added: Vec<(NodeId, &'a ServiceName)>,
     /// The service and slot of the replicas on each member, including those that this plan adds.
-    replicas: BTreeMap<NodeId, Vec<(&'a str, u32)>>,
+    replicas: BTreeMap<NodeId, Vec<(&'a ServiceName, u32)>>,
     /// For each service, the members that may have one of its replicas. This index saves a scan of
     /// all members.
-    hosts: BTreeMap<&'a str, BTreeSet<NodeId>>,
+    hosts: BTreeMap<&'a ServiceName, BTreeSet<NodeId>>,
     /// How many live tasks of the app each member has, including those in `added`.
     task_counts: BTreeMap<NodeId, usize>,
     /// The members that reserve memory and ports for replicas which are about to move, by service
     /// and slot.
-    pub(super) reservations: BTreeMap<(&'a str, u32), NodeId>,
+    pub(super) reservations: BTreeMap<(&'a ServiceName, u32), NodeId>,
     /// The first changed service for which no member had capacity, with the reason.
     pub(super) shortage: Option<AttemptFailure>,
     /// The members on which this plan creates data.
@@ -343,7 +347,7 @@ impl<'a> Placer<'a> {
         placer
     }
 
-    fn add_replica(&mut self, replica: (&'a str, u32), node: NodeId) {
+    fn add_replica(&mut self, replica: (&'a ServiceName, u32), node: NodeId) {
         let (service, _) = replica;
         self.hosts.entry(service).or_default().insert(node);
         self.replicas.entry(node).or_default().push(replica);
@@ -354,7 +358,7 @@ impl<'a> Placer<'a> {
     /// `replaced` are the old tasks that the new task replaces.
     pub(super) fn place(
         &mut self,
-        service: &'a str,
+        service: &'a ServiceName,
         slot: u32,
         target: &ServiceTarget,
         replaced: &[&TaskView],
@@ -384,7 +388,7 @@ impl<'a> Placer<'a> {
     /// empty or older volume.
     fn place_beside(
         &self,
-        leader: &str,
+        leader: &ServiceName,
         target: &ServiceTarget,
         slot: u32,
     ) -> Result<NodeId, PlacementError> {
@@ -419,7 +423,7 @@ impl<'a> Placer<'a> {
         self.members.get(&node).map_or(FORMER_MEMBER, |member| member.name.as_str()).to_owned()
     }
 
-    fn suggested_move(&self, service: &str, destination: NodeId) -> SuggestedMove {
+    fn suggested_move(&self, service: &ServiceName, destination: NodeId) -> SuggestedMove {
         let service = format!("{}/{}", self.view.name, owning_service(service));
         SuggestedMove { service, destination: self.name_of(destination) }
     }
@@ -429,19 +433,19 @@ impl<'a> Placer<'a> {
     ///
     /// Returns `None` for a global service, or if no member has capacity before other tasks have
     /// stopped.
-    pub(super) fn predict(&self, service: &'a str, slot: u32) -> Option<NodeId> {
+    pub(super) fn predict(&self, service: &'a ServiceName, slot: u32) -> Option<NodeId> {
         let target = self.view.service(service).filter(|target| !target.is_global)?;
         let replaced: Vec<&TaskView> = self
             .view
             .tasks
             .iter()
-            .filter(|task| task.service == service && task.slot == slot)
+            .filter(|task| task.service == *service && task.slot == slot)
             .collect();
         self.clone().place(service, slot, target, &replaced).ok()
     }
 
     /// Reserves memory and ports on `node` for a replica that is about to move there.
-    pub(super) fn reserve(&mut self, replica: (&'a str, u32), node: NodeId) {
+    pub(super) fn reserve(&mut self, replica: (&'a ServiceName, u32), node: NodeId) {
         self.release(replica);
         self.add_replica(replica, node);
         self.reservations.insert(replica, node);
@@ -449,7 +453,7 @@ impl<'a> Placer<'a> {
 
     /// Frees the capacity that a replica occupies or has reserved, before the replica gets a new
     /// task.
-    fn release(&mut self, replica: (&'a str, u32)) {
+    fn release(&mut self, replica: (&'a ServiceName, u32)) {
         self.reservations.remove(&replica);
         for replicas in self.replicas.values_mut() {
             replicas.retain(|other| *other != replica);
@@ -457,7 +461,12 @@ impl<'a> Placer<'a> {
     }
 
     /// Records that a new task of `replica` starts on `node`, and that its data is created there.
-    pub(super) fn assign(&mut self, replica: (&'a str, u32), target: &ServiceTarget, node: NodeId) {
+    pub(super) fn assign(
+        &mut self,
+        replica: (&'a ServiceName, u32),
+        target: &ServiceTarget,
+        node: NodeId,
+    ) {
         let (service, _) = replica;
         self.added.push((node, service));
         *self.task_counts.entry(node).or_default() += 1;
@@ -493,7 +502,11 @@ impl<'a> Placer<'a> {
     ///
     /// Data is related if one service mounts both, or if it belongs to a service that uses the
     /// network of `service`.
-    fn place_of_related_data(&self, service: &str, target: &ServiceTarget) -> Option<NodeId> {
+    fn place_of_related_data(
+        &self,
+        service: &ServiceName,
+        target: &ServiceTarget,
+    ) -> Option<NodeId> {
         let services = self.view.revisions.get(self.view.target_revision())?;
         let mut related: BTreeSet<&DataKey> = target.binds.iter().collect();
         if !self.view.moves.contains_key(service) {
@@ -516,7 +529,7 @@ impl<'a> Placer<'a> {
     /// service more evenly.
     pub(super) fn rebalance_destination(
         &self,
-        replica: (&'a str, u32),
+        replica: (&'a ServiceName, u32),
         target: &ServiceTarget,
         from: NodeId,
     ) -> Option<NodeId> {
@@ -537,7 +550,7 @@ impl<'a> Placer<'a> {
     /// Fails if that member is unavailable, or if the data is on several members.
     pub(super) fn member_with_data(
         &self,
-        service: &str,
+        service: &ServiceName,
         target: &ServiceTarget,
         slot: u32,
     ) -> Result<Option<NodeId>, PlacementError> {
@@ -585,7 +598,7 @@ impl<'a> Placer<'a> {
     /// Returns the best member for a new task of `service`, without recording the choice.
     pub(super) fn best(
         &self,
-        service: &str,
+        service: &ServiceName,
         target: &ServiceTarget,
         replaced: &[&TaskView],
     ) -> Result<NodeId, PlacementError> {
@@ -594,7 +607,7 @@ impl<'a> Placer<'a> {
 
     fn best_for_slot(
         &self,
-        service: &str,
+        service: &ServiceName,
         slot: Option<u32>,
         target: &ServiceTarget,
         replaced: &[&TaskView],
@@ -650,7 +663,7 @@ impl<'a> Placer<'a> {
     }
 
     /// Returns the service name of each replica on `node`.
-    fn services_on(&self, node: NodeId) -> impl Iterator<Item = &'a str> {
+    fn services_on(&self, node: NodeId) -> impl Iterator<Item = &'a ServiceName> {
         self.replicas.get(&node).into_iter().flatten().map(|(service, _)| *service)
     }
 
@@ -676,17 +689,17 @@ impl<'a> Placer<'a> {
         !future.any(|(other, service)| other == node && self.uses_port(service, &ports))
     }
 
-    fn uses_port(&self, service: &str, ports: &BTreeSet<&HostResource>) -> bool {
+    fn uses_port(&self, service: &ServiceName, ports: &BTreeSet<&HostResource>) -> bool {
         let target = self.view.service(service);
         target.is_some_and(|target| target.holds.iter().any(|resource| ports.contains(resource)))
     }
 
-    fn replica_count(&self, node: NodeId, service: &str) -> u32 {
+    fn replica_count(&self, node: NodeId, service: &ServiceName) -> u32 {
         u32::try_from(self.services_on(node).filter(|other| *other == service).count())
             .unwrap_or(u32::MAX)
     }
 
-    fn crowding(&self, node: NodeId, service: &str) -> ColocatedReplicas {
+    fn crowding(&self, node: NodeId, service: &ServiceName) -> ColocatedReplicas {
         let hosts = self.hosts.get(service).into_iter().flatten();
         let same = hosts.filter(|other| are_on_same_host(self.members, node, **other));
         ColocatedReplicas {
@@ -710,7 +723,7 @@ impl<'a> Placer<'a> {
         &self,
         node: NodeId,
         member: &MemberView,
-        service: &str,
+        service: &ServiceName,
         slot: Option<u32>,
         target: &ServiceTarget,
         replaced: &[&TaskView],

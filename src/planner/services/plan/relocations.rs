@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use raptor_model::{Name, NodeId};
+use raptor_model::{Name, NodeId, ServiceName};
 
 use crate::services::plan::placement::{MemberViews, Placer};
 use crate::services::plan::view::{AppView, FetchState, TaskView};
@@ -27,7 +27,7 @@ pub enum MoveOutcome {
 pub(super) fn finished_move_outcomes(
     view: &AppView,
     members: &MemberViews,
-) -> BTreeMap<String, MoveOutcome> {
+) -> BTreeMap<ServiceName, MoveOutcome> {
     let mut ended = BTreeMap::new();
     for (service, destination) in &view.moves {
         let outcome = match has_arrived(view, members, service, *destination) {
@@ -64,7 +64,7 @@ enum Obstacle {
 fn has_arrived(
     view: &AppView,
     members: &MemberViews,
-    service: &str,
+    service: &ServiceName,
     destination: NodeId,
 ) -> Result<bool, Obstacle> {
     let target = view.service(service).ok_or(Obstacle::ServiceRemoved)?;
@@ -84,7 +84,7 @@ fn has_arrived(
     let (there, elsewhere): (Vec<&TaskView>, Vec<&TaskView>) = view
         .tasks
         .iter()
-        .filter(|task| task.service == service && !task.is_draining_or_stopping())
+        .filter(|task| task.service == *service && !task.is_draining_or_stopping())
         .partition(|task| task.node == destination);
     if let Some(task) = there.iter().find(|task| task.has_given_up(target)) {
         return Err(Obstacle::NotReady { name, problem: task.problem.clone() });
@@ -138,7 +138,7 @@ mod tests {
         ];
         for (index, add_obstacle) in obstacles.into_iter().enumerate() {
             let mut view = update(target(1, "1"), target(1, "1"), vec![ready(1, "1")]);
-            view.moves.insert("web".to_owned(), node(2));
+            view.moves.insert("web".into(), node(2));
             let mut members = members(2);
             assert!(plan(&view, &members).ended_moves.is_empty());
 
@@ -156,7 +156,7 @@ mod tests {
     fn move_to_an_unsupported_engine_is_given_up_with_the_reason() {
         let web = ServiceTarget { needs_docker: true, ..target(1, "1") };
         let mut view = update(web.clone(), web, vec![ready(1, "1")]);
-        view.moves.insert("web".to_owned(), node(2));
+        view.moves.insert("web".into(), node(2));
         let mut members = members(2);
         let destination = members.get_mut(&node(2)).unwrap();
         destination.has_docker = false;

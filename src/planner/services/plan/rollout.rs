@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raptor_model::service::FailureAction;
-use raptor_model::{Fingerprint, NodeId, Revision};
+use raptor_model::{Fingerprint, NodeId, Revision, ServiceName};
 
 use crate::services::plan::fetches::{FetchGate, UnstartedTask};
 use crate::services::plan::placement::{
@@ -22,7 +22,7 @@ const UNHEALTHY_MAX: Duration = Duration::from_secs(30);
 
 /// The desired state and the existing tasks of one service, from which its steps are planned.
 pub(super) struct Rollout<'a> {
-    pub(super) name: &'a str,
+    pub(super) name: &'a ServiceName,
     pub(super) revision: &'a Revision,
     pub(super) target: &'a ServiceTarget,
     /// The service's fingerprint in the last good revision, or `None` if the service is new.
@@ -201,7 +201,7 @@ impl<'a> Rollout<'a> {
             || old.state == TaskState::Starting
             || self.is_abandoned(old);
         // A second writer is worse than an outage.
-        let is_second_writer = old.service == self.name && self.has_lost_data(old);
+        let is_second_writer = old.service == *self.name && self.has_lost_data(old);
         if is_useless || is_second_writer {
             return true;
         }
@@ -256,7 +256,7 @@ impl<'a> Rollout<'a> {
             self.view.current_tasks(self.name).any(|task| task.has_given_up(self.target));
         if self.is_accepted() {
             // The deploy does not change this service, so it has not caused the problem.
-            has_failed || waiting.iter().any(|waiting| waiting.service == self.name)
+            has_failed || waiting.iter().any(|waiting| waiting.service == *self.name)
         } else {
             has_failed && self.target.on_failure == FailureAction::Continue
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raptor_model::lease::LeaseReport;
-use raptor_model::{AppRecord, NodeId, Purpose};
+use raptor_model::{AppName, AppRecord, NodeId, Purpose};
 
 use crate::services::plan::brake::throttle_rescheduling;
 use crate::services::plan::stall::enforce_deadline;
@@ -17,11 +17,11 @@ pub use crate::services::plan::task_start::{ServiceSlot, TaskStart};
 /// The state of the cluster from which the coordinator plans one round.
 pub struct RoundInput<'a> {
     /// The state of each app, by app name.
-    pub views: &'a BTreeMap<String, AppView>,
+    pub views: &'a BTreeMap<AppName, AppView>,
     /// All members, without any load.
     pub members: &'a MemberViews,
     /// The safety conditions of each app, by app name. An app without an entry has no restrictions.
-    pub conditions: BTreeMap<&'a str, AppConditions<'a>>,
+    pub conditions: BTreeMap<&'a AppName, AppConditions<'a>>,
     /// The recent member failures and start orders, for the rate limit on rescheduling.
     pub reschedule_limit: RescheduleLimitInput,
     /// The starts that were sent to a member that has not responded yet. `views` may lack their
@@ -48,7 +48,7 @@ pub struct AppConditions<'a> {
 #[derive(Debug)]
 pub struct Round {
     /// The plan of each app, by app name.
-    pub plans: BTreeMap<String, ServicePlan>,
+    pub plans: BTreeMap<AppName, ServicePlan>,
     /// The steps of `plans` that members perform.
     pub orders: Vec<StepDispatch>,
     /// Whether an app is still changing, so that the coordinator should plan again soon. No report
@@ -60,7 +60,7 @@ pub struct Round {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StepDispatch {
     /// The name of the app.
-    pub app: String,
+    pub app: AppName,
     /// The step that the member performs.
     pub step: Step,
     /// Whether the round's changes must be in the document first, because they name the owner of a
@@ -88,7 +88,7 @@ pub fn plan_round(input: &RoundInput<'_>) -> Round {
             let Some(start) = TaskStart::of(app, step) else { return true };
             !input.starts_in_flight.iter().any(|other| other.competes_with(&start))
         });
-        if let Some(conditions) = input.conditions.get(app.as_str()) {
+        if let Some(conditions) = input.conditions.get(app) {
             enforce_deadline(view, conditions.idle_time, plan);
             conditions.restrict(plan);
         }
@@ -105,7 +105,7 @@ pub fn plan_round(input: &RoundInput<'_>) -> Round {
 /// A coordinator uses this while it lacks the report of the suspected member, which was perhaps the
 /// previous coordinator.
 pub fn plan_spares(
-    views: &BTreeMap<String, AppView>,
+    views: &BTreeMap<AppName, AppView>,
     members: &MemberViews,
     reschedule_limit: &RescheduleLimitInput,
 ) -> Vec<StepDispatch> {
@@ -133,9 +133,9 @@ pub fn plan_spares(
 /// Plans all apps, and drops the steps for suspected members. Otherwise the whole round would wait
 /// for their responses.
 fn plan_without_suspects(
-    views: &BTreeMap<String, AppView>,
+    views: &BTreeMap<AppName, AppView>,
     members: &MemberViews,
-) -> BTreeMap<String, ServicePlan> {
+) -> BTreeMap<AppName, ServicePlan> {
     let is_suspect = |node| members.get(&node).is_some_and(|member| member.is_suspect);
     let mut plans = plan_all(views, members);
     for plan in plans.values_mut() {
@@ -246,7 +246,7 @@ mod tests {
         plan_round(&RoundInput {
             views: &[(view.name.clone(), view.clone())].into(),
             members,
-            conditions: [(view.name.as_str(), conditions)].into(),
+            conditions: [(&view.name, conditions)].into(),
             reschedule_limit: RescheduleLimitInput::default(),
             starts_in_flight,
         })
@@ -296,7 +296,7 @@ mod tests {
     fn spares_obey_the_brake() {
         let web = ServiceTarget { has_ports: true, ..target(1, "1") };
         let lost = AppView { desired: "a".into(), ..update(web.clone(), web, Vec::new()) };
-        let views = (0..20).map(|number| (format!("app{number}"), lost.clone())).collect();
+        let views = (0..20).map(|number| (format!("app{number}").into(), lost.clone())).collect();
         assert_eq!(plan_spares(&views, &members(1), &RescheduleLimitInput::default()).len(), 20);
 
         let two_losses = RescheduleLimitInput {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use raptor_model::DataKey;
+use raptor_model::{DataKey, ServiceName};
 
 use super::*;
 use crate::services::plan::placement::testing::members;
@@ -86,7 +86,7 @@ impl World {
             replicas: self.rng.random_range(0..5),
             fingerprint: format!("web {revision}").into(),
             needs: vec![ServiceDependency {
-                service: "db".to_owned(),
+                service: "db".into(),
                 condition: Condition::Ready,
                 is_required: true,
             }],
@@ -103,7 +103,7 @@ impl World {
             binds: BTreeSet::from([DataKey::Volume("data".to_owned())]),
             ..base
         };
-        let services = BTreeMap::from([("web".to_owned(), web), (keeper.to_owned(), db)]);
+        let services = BTreeMap::from([("web".into(), web), (keeper.into(), db)]);
         self.view.revisions.insert(revision.clone(), services);
         self.view.desired = Attempt::new(&revision, 1);
     }
@@ -206,7 +206,7 @@ impl World {
         self.tasks.iter_mut().find(|task| task.view.id == id).unwrap()
     }
 
-    fn start(&mut self, service: &str, slot: u32, revision: &Revision, node: NodeId) {
+    fn start(&mut self, service: &ServiceName, slot: u32, revision: &Revision, node: NodeId) {
         self.serial += 1;
         let target = &self.view.revisions[revision][service];
         let is_broken = self.broken.contains(revision) && service == "web";

@@ -6,6 +6,8 @@
 
 use std::collections::BTreeSet;
 
+use raptor_model::ServiceName;
+
 use crate::services::plan::placement::MemberViews;
 use crate::services::plan::view::AppView;
 
@@ -15,13 +17,13 @@ impl AppView {
     ///
     /// These are servers with a single replica and no data. A second task does no harm to them,
     /// because a rolling update starts one as well.
-    pub fn services_with_spares(&self) -> BTreeSet<String> {
+    pub fn services_with_spares(&self) -> BTreeSet<ServiceName> {
         let mut with_spares = BTreeSet::new();
         if self.is_deploying() {
             return with_spares;
         }
 
-        let followed: BTreeSet<&String> =
+        let followed: BTreeSet<&ServiceName> =
             self.services().flat_map(|(_, target)| &target.network_of).collect();
         for (name, target) in self.services() {
             let is_single_server = target.replicas == 1
@@ -76,7 +78,7 @@ mod tests {
 
     #[test]
     fn only_task_on_a_suspected_member_gets_a_spare_if_it_may_run_twice() {
-        let service = "web".to_owned();
+        let service = "web".into();
         let revision = "a".into();
         assert_eq!(steps(|_| {}), [Step::Start { service, slot: 1, revision, node: node(2) }]);
         let others: [fn(&mut ServiceTarget); 8] = [

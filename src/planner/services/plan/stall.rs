@@ -10,7 +10,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::mem::discriminant;
 use std::time::Duration;
 
-use raptor_model::{AttemptFailure, Moment};
+use raptor_model::{AppName, AttemptFailure, Moment, ServiceName};
 use serde::{Deserialize, Serialize};
 
 use crate::services::plan::view::{AppView, FetchState, ProgramState, TaskState, TaskView};
@@ -49,7 +49,7 @@ pub enum Pace {
 /// Measures how long each changing app has made no progress.
 #[derive(Debug, Default)]
 pub struct ProgressClocks {
-    by_app: BTreeMap<String, ProgressClock>,
+    by_app: BTreeMap<AppName, ProgressClock>,
 }
 
 #[derive(Debug)]
@@ -82,7 +82,7 @@ impl ProgressClock {
 
 impl ProgressClocks {
     /// Notes the progress that `views` show. Call this before each planning round.
-    pub fn observe(&mut self, now: Moment, views: &BTreeMap<String, AppView>) {
+    pub fn observe(&mut self, now: Moment, views: &BTreeMap<AppName, AppView>) {
         self.by_app.retain(|app, _| views.contains_key(app));
         for (app, clock) in &mut self.by_app {
             clock.observe(now, &views[app]);
@@ -99,7 +99,7 @@ impl ProgressClocks {
     }
 
     /// Returns the time since `app` last made progress, or zero if it is not changing.
-    pub fn idle_time(&self, now: Moment, app: &str) -> Duration {
+    pub fn idle_time(&self, now: Moment, app: &AppName) -> Duration {
         self.by_app.get(app).map_or(Duration::ZERO, |clock| now.since(clock.last_progress))
     }
 }
@@ -207,7 +207,7 @@ pub(super) fn enforce_deadline(view: &AppView, idle_time: Duration, plan: &mut S
 }
 
 /// Returns the services that lack tasks, are stopping tasks, or run a job.
-fn changing_services(view: &AppView, plan: &ServicePlan) -> BTreeSet<String> {
+fn changing_services(view: &AppView, plan: &ServicePlan) -> BTreeSet<ServiceName> {
     let mut services = plan.incomplete.clone();
     for task in view.tasks.iter().filter(|task| !is_routine_run(view, task)) {
         if task.is_draining_or_stopping() || jobs::is_active(view, task) {
@@ -217,7 +217,7 @@ fn changing_services(view: &AppView, plan: &ServicePlan) -> BTreeSet<String> {
     services
 }
 
-fn idle_time_max(view: &AppView, changing: &BTreeSet<String>) -> Duration {
+fn idle_time_max(view: &AppView, changing: &BTreeSet<ServiceName>) -> Duration {
     let is_migrating = view.tasks.iter().any(|task| may_be_migrating(view, task));
     let mut limit = if is_migrating { MIGRATION_IDLE_TIME_MAX } else { IDLE_TIME_MAX };
 
@@ -233,7 +233,10 @@ fn idle_time_max(view: &AppView, changing: &BTreeSet<String>) -> Duration {
 
 /// Returns the service that holds up the deploy: a service that the deploy changes, or the
 /// dependency for which that service waits.
-fn blamed_service<'a>(view: &'a AppView, changing: &'a BTreeSet<String>) -> Option<&'a str> {
+fn blamed_service<'a>(
+    view: &'a AppView,
+    changing: &'a BTreeSet<ServiceName>,
+) -> Option<&'a ServiceName> {
     let changed = changing.iter().find(|name| !view.has_identical_settings(name));
     let first_of_app = view.services().map(|(name, _)| name).next();
     let mut blamed = changed.or(changing.first()).or(first_of_app)?;
@@ -248,15 +251,15 @@ fn blamed_service<'a>(view: &'a AppView, changing: &'a BTreeSet<String>) -> Opti
 }
 
 /// Describes what `service` is waiting for.
-fn cause(view: &AppView, plan: &ServicePlan, service: &str) -> String {
+fn cause(view: &AppView, plan: &ServicePlan, service: &ServiceName) -> String {
     let mut causes = Vec::new();
-    for waiting in plan.waiting.iter().filter(|waiting| waiting.service == service) {
+    for waiting in plan.waiting.iter().filter(|waiting| waiting.service == *service) {
         if waiting.reason != SLOW_TASK_MESSAGE {
             causes.push(waiting.reason.clone());
         }
     }
 
-    let mut tasks = view.tasks.iter().filter(|task| task.service == service);
+    let mut tasks = view.tasks.iter().filter(|task| task.service == *service);
     causes.extend(tasks.find_map(|task| describe_task(view, task)));
     if causes.is_empty() { "its tasks are not ready".to_owned() } else { causes.join("; ") }
 }

@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-use raptor_model::NodeId;
+use raptor_model::{NodeId, ServiceName};
 
 use crate::services::plan::placement::{MemberView, MemberViews, PlacementError, Placer};
 use crate::services::plan::view::AppView;
@@ -15,7 +15,12 @@ impl AppView {
     ///
     /// This is always true unless the member is a stand-in. A stand-in qualifies only if the
     /// service's placement rules name it, or if it already has data of the service.
-    pub(super) fn allows_data(&self, service: &str, node: NodeId, member: &MemberView) -> bool {
+    pub(super) fn allows_data(
+        &self,
+        service: &ServiceName,
+        node: NodeId,
+        member: &MemberView,
+    ) -> bool {
         if !member.is_stand_in {
             return true;
         }
@@ -28,7 +33,7 @@ impl AppView {
     /// [`Self::allows_data`] forbids.
     pub(super) fn would_pin_stand_in(
         &self,
-        service: &str,
+        service: &ServiceName,
         node: NodeId,
         member: &MemberView,
     ) -> bool {
@@ -45,15 +50,15 @@ impl AppView {
 pub(super) fn obstacle_to_leaving(
     view: &AppView,
     members: &MemberViews,
-    service: &str,
+    service: &ServiceName,
 ) -> Option<PlacementError> {
     if view.has_identical_settings(service) {
         return None;
     }
 
-    let leader = view.service(service)?.network_of.as_deref().unwrap_or(service);
+    let leader = view.service(service)?.network_of.as_ref().unwrap_or(service);
     let mut tasks =
-        view.tasks.iter().filter(|task| task.service == leader && task.is_alive()).peekable();
+        view.tasks.iter().filter(|task| task.service == *leader && task.is_alive()).peekable();
     let must_leave = tasks.peek().is_some()
         && tasks.all(|task| {
             members

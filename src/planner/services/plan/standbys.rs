@@ -162,13 +162,13 @@ mod tests {
         let record = json!({
             "desired": "a", "revisions": {"a": spec.to_string()}, "volumes": {"shop_db": node(1)},
         });
-        let group = volume_groups("shop", &AppRecord::read(&record.to_string())).remove(0);
+        let group = volume_groups(&"shop".into(), &AppRecord::read(&record.to_string())).remove(0);
         let mut members = members(count);
         let mut target = ServiceTarget::default();
         for number in 1..=count {
             change(number, members.get_mut(&node(number)).unwrap(), &mut target);
         }
-        let revisions = [("a".into(), [("db".to_owned(), target)].into())].into();
+        let revisions = [("a".into(), [("db".into(), target)].into())].into();
         let view = AppView { desired: "a".into(), revisions, ..AppView::default() };
         (group, view, members)
     }

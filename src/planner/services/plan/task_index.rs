@@ -3,13 +3,15 @@
 
 use std::collections::BTreeMap;
 
+use raptor_model::ServiceName;
+
 use crate::services::plan::jobs;
 use crate::services::plan::view::{AppView, TaskView};
 
 /// The tasks of an app, grouped for fast lookup. Every list has the order of [`AppView::tasks`].
 pub(super) struct TaskIndex<'a> {
     pub(super) view: &'a AppView,
-    by_service: BTreeMap<&'a str, Vec<&'a TaskView>>,
+    by_service: BTreeMap<&'a ServiceName, Vec<&'a TaskView>>,
     /// The tasks of job runs that are under way.
     pub(super) active_jobs: Vec<&'a TaskView>,
     /// The tasks that the target revision replaces or removes.
@@ -39,7 +41,7 @@ impl<'a> TaskIndex<'a> {
         index
     }
 
-    pub(super) fn of_service(&self, service: &str) -> &[&'a TaskView] {
+    pub(super) fn of_service(&self, service: &ServiceName) -> &[&'a TaskView] {
         self.by_service.get(service).map_or(&[], Vec::as_slice)
     }
 }

@@ -1,6 +1,6 @@
 //! Identifies replicas and their starts across planning rounds.
 
-use raptor_model::NodeId;
+use raptor_model::{AppName, NodeId, ServiceName};
 
 use crate::services::plan::Step;
 
@@ -8,16 +8,16 @@ use crate::services::plan::Step;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ServiceSlot {
     /// The name of the app.
-    pub app: String,
+    pub app: AppName,
     /// The name of the service within the app.
-    pub service: String,
+    pub service: ServiceName,
     /// The replica number within the service, starting at 1.
     pub slot: u32,
 }
 
 impl ServiceSlot {
     /// Creates the identifier of replica number `slot` of `app`'s `service`.
-    pub fn new(app: &str, service: &str, slot: u32) -> Self {
+    pub fn new(app: &AppName, service: &ServiceName, slot: u32) -> Self {
         Self { app: app.to_owned(), service: service.to_owned(), slot }
     }
 }
@@ -33,7 +33,7 @@ pub struct TaskStart {
 
 impl TaskStart {
     /// Returns the identity of `step` in the plan of `app`, or `None` if `step` is not a start.
-    pub fn of(app: &str, step: &Step) -> Option<Self> {
+    pub fn of(app: &AppName, step: &Step) -> Option<Self> {
         let Step::Start { service, slot, node, .. } = step else { return None };
         Some(Self { slot: ServiceSlot::new(app, service, *slot), node: *node })
     }

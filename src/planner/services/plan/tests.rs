@@ -27,7 +27,7 @@ pub(super) fn task(slot: u32, fingerprint: &str, state: TaskState) -> TaskView {
     TaskView {
         id: format!("web.{slot}.{fingerprint}"),
         node: node(1),
-        service: "web".to_owned(),
+        service: "web".into(),
         slot,
         fingerprint: fingerprint.into(),
         state,
@@ -55,7 +55,7 @@ pub(super) fn starting(slot: u32, fingerprint: &str) -> TaskView {
 /// Returns an update of the service `web` from the last good revision `a` to the desired revision
 /// `b`.
 pub(super) fn update(old: ServiceTarget, new: ServiceTarget, tasks: Vec<TaskView>) -> AppView {
-    let services = |target| BTreeMap::from([("web".to_owned(), target)]);
+    let services = |target| BTreeMap::from([("web".into(), target)]);
     AppView {
         desired: "b".into(),
         last_good: Some("a".into()),
@@ -71,7 +71,7 @@ pub(super) fn plan(view: &AppView) -> ServicePlan {
 }
 
 pub(super) fn start(slot: u32) -> Step {
-    Step::Start { service: "web".to_owned(), slot, revision: "b".into(), node: node(1) }
+    Step::Start { service: "web".into(), slot, revision: "b".into(), node: node(1) }
 }
 
 pub(super) fn drain(task: &str) -> Step {
@@ -122,7 +122,7 @@ fn task_with_data_ends_before_its_successor_starts() {
     old.holds.insert(HostResource::Data("db".into()));
     let mut view = update(holding("1"), holding("2"), vec![old]);
     assert!(matches!(plan(&view).steps[..], [Step::Fetch { .. }]));
-    view.assume_fetched("web", 1, node(1));
+    view.assume_fetched(&"web".into(), 1, node(1));
     assert_eq!(plan(&view).steps, [drain("web.1.1")]);
     view.tasks[0].traffic = DrainState::Drained;
     assert_eq!(plan(&view).steps, [stop("web.1.1")]);
@@ -139,10 +139,10 @@ fn volume_or_port_moves_to_a_renamed_service_only_after_the_old_task_has_ended()
         [(volume(), volume()), (HostResource::UnknownPorts, HostResource::Port(80))]
     {
         let new = ServiceTarget { is_stop_first: true, holds: [wanted].into(), ..target(1, "2") };
-        let mut old = TaskView { service: "db".to_owned(), holds: [held].into(), ..ready(1, "1") };
+        let mut old = TaskView { service: "db".into(), holds: [held].into(), ..ready(1, "1") };
         let mut view = update(target(0, "1"), new, vec![old.clone()]);
         assert!(matches!(plan(&view).steps[..], [Step::Fetch { .. }]));
-        view.assume_fetched("web", 1, node(1));
+        view.assume_fetched(&"web".into(), 1, node(1));
         assert_eq!(plan(&view).steps, [drain("web.1.1")]);
         old.traffic = DrainState::Drained;
         view.tasks = vec![old];
@@ -172,23 +172,23 @@ fn failed_update_is_recorded_and_then_rolled_back() {
 fn service_waits_for_what_it_depends_on() {
     let mut web = target(1, "2");
     web.needs = vec![ServiceDependency {
-        service: "db".to_owned(),
+        service: "db".into(),
         condition: Condition::Ready,
         is_required: true,
     }];
     let mut view = update(target(0, "1"), web, Vec::new());
     let services = view.revisions.get_mut("b").unwrap();
-    services.insert("db".to_owned(), target(1, "db"));
+    services.insert("db".into(), target(1, "db"));
     let first = plan(&view);
     assert_eq!(first.steps.len(), 1);
     assert_eq!(first.waiting[0].reason, "waits until db is ready");
-    view.tasks.push(TaskView { service: "db".to_owned(), ..ready(1, "db") });
+    view.tasks.push(TaskView { service: "db".into(), ..ready(1, "db") });
     assert_eq!(plan(&view).steps, [start(1)]);
 }
 
 #[test]
 fn removed_service_runs_until_the_rest_is_ready() {
-    let other = TaskView { service: "gone".to_owned(), ..ready(1, "x") };
+    let other = TaskView { service: "gone".into(), ..ready(1, "x") };
     let mut view = update(target(1, "1"), target(1, "2"), vec![ready(1, "1"), other]);
     assert_eq!(plan(&view).steps, [start(1)]);
     view.tasks[0] = ready(1, "2");
@@ -213,7 +213,7 @@ fn program_that_ends_while_its_port_is_needed_fails_the_update() {
     let reason = &failure.to_string();
     assert!(reason.contains("exited with status 0"), "{reason}");
     let job = ServiceTarget { has_ports: false, ..new };
-    view.revisions.get_mut("b").unwrap().insert("web".to_owned(), job);
+    view.revisions.get_mut("b").unwrap().insert("web".into(), job);
     assert_eq!(plan(&view).steps[0], drain("web.1.1"));
 }
 
@@ -257,10 +257,10 @@ fn update_that_no_member_can_run_fails_at_once() {
 fn update_does_not_wait_for_a_service_that_failed_before_it() {
     let mut view = update(target(1, "1"), target(1, "2"), vec![ready(1, "2")]);
     for services in view.revisions.values_mut() {
-        services.insert("worker".to_owned(), target(1, "worker"));
+        services.insert("worker".into(), target(1, "worker"));
     }
     let worker =
-        |restarts| TaskView { service: "worker".to_owned(), restarts, ..starting(1, "worker") };
+        |restarts| TaskView { service: "worker".into(), restarts, ..starting(1, "worker") };
     view.tasks.push(worker(1));
     assert_eq!(plan(&view).steps, [], "it may become ready");
     view.tasks[1] = worker(5);
@@ -278,9 +278,9 @@ fn paused_update_ends_its_deploy_and_holds_up_no_other_service() {
     let new = ServiceTarget { on_failure: FailureAction::Pause, ..target(1, "2") };
     let mut view = update(target(1, "1"), new, vec![ready(1, "1"), ended("2")]);
     view.failed.insert("b".into());
-    view.revisions.get_mut("a").unwrap().insert("db".to_owned(), target(1, "db"));
+    view.revisions.get_mut("a").unwrap().insert("db".into(), target(1, "db"));
     assert!(matches!(&plan(&view).steps[..], [Step::Start { service, .. }] if service == "db"));
-    view.tasks.push(TaskView { service: "db".to_owned(), ..ready(1, "db") });
+    view.tasks.push(TaskView { service: "db".into(), ..ready(1, "db") });
     assert!(plan(&view).is_settled);
 }
 
@@ -294,21 +294,18 @@ fn deploy_ends_beside_a_service_that_may_fail_or_ended_before() {
 }
 
 fn named(service: &str, task: TaskView) -> TaskView {
-    TaskView { id: format!("{service}.{}", task.slot), service: service.to_owned(), ..task }
+    TaskView { id: format!("{service}.{}", task.slot), service: service.into(), ..task }
 }
 
 #[test]
 fn after_a_boot_tasks_go_on_in_the_order_of_their_dependencies() {
-    let need = ServiceDependency {
-        service: "db".to_owned(),
-        condition: Condition::Ready,
-        is_required: true,
-    };
+    let need =
+        ServiceDependency { service: "db".into(), condition: Condition::Ready, is_required: true };
     let web = ServiceTarget { needs: vec![need], ..target(1, "1") };
     let held = task(1, "1", TaskState::Held);
     let mut view = update(web.clone(), web, vec![held.clone(), named("db", held)]);
     view.desired = "a".into();
-    view.revisions.get_mut("a").unwrap().insert("db".to_owned(), target(1, "1"));
+    view.revisions.get_mut("a").unwrap().insert("db".into(), target(1, "1"));
     let resume = |task: &str| Step::Resume { task: task.to_owned(), node: node(1) };
     assert_eq!(plan(&view).steps, [resume("db.1")]);
     view.tasks[1] = named("db", starting(1, "1"));
@@ -319,15 +316,12 @@ fn after_a_boot_tasks_go_on_in_the_order_of_their_dependencies() {
 
 #[test]
 fn optional_dependency_is_awaited_only_until_it_has_failed() {
-    let need = ServiceDependency {
-        service: "db".to_owned(),
-        condition: Condition::Ready,
-        is_required: false,
-    };
+    let need =
+        ServiceDependency { service: "db".into(), condition: Condition::Ready, is_required: false };
     let web = ServiceTarget { needs: vec![need], ..target(1, "2") };
     let db = ServiceTarget { on_failure: FailureAction::Continue, ..target(1, "1") };
     let mut view = update(target(0, "1"), web, vec![named("db", starting(1, "1"))]);
-    view.revisions.get_mut("b").unwrap().insert("db".to_owned(), db);
+    view.revisions.get_mut("b").unwrap().insert("db".into(), db);
     assert_eq!(plan(&view).steps, []);
     view.tasks[0].state = TaskState::Unready { lasted: LONG, was_ready: false, has_failed: true };
     assert_eq!(plan(&view).steps, [start(1)]);

@@ -5,7 +5,9 @@ use std::fmt;
 use std::time::Duration;
 
 use raptor_model::service::{FailureAction, Placement};
-use raptor_model::{Attempt, DataKey, Fingerprint, JobRun, JobTrigger, Name, NodeId, Revision};
+use raptor_model::{
+    AppName, Attempt, DataKey, Fingerprint, JobRun, JobTrigger, Name, NodeId, Revision, ServiceName,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::services::plan::VolumesFrom;
@@ -18,20 +20,20 @@ const FAILING_RESTARTS: u32 = 5;
 pub const EXIT_UNKNOWN: i32 = -1;
 
 /// The last run of each replica of each job, by service and slot.
-pub type JobRuns = BTreeMap<(String, u32), JobRun>;
+pub type JobRuns = BTreeMap<(ServiceName, u32), JobRun>;
 
 /// The desired state of one app, and its tasks on all reachable members.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AppView {
     /// The name of the app.
-    pub name: String,
+    pub name: AppName,
     /// The member to which the last deploy connected. Placement prefers it for tasks with
     /// directories, and in a tie.
     pub home: Option<NodeId>,
     /// The owner of each volume, written path and exclusive service.
     pub volumes: BTreeMap<DataKey, NodeId>,
     /// The destination of each `service move` in progress, by service name.
-    pub moves: BTreeMap<String, NodeId>,
+    pub moves: BTreeMap<ServiceName, NodeId>,
     /// Whether members were lost a moment ago. No attempt is declared failed then, because their
     /// absence may be why a task does not become ready.
     pub is_member_missing: bool,
@@ -42,9 +44,9 @@ pub struct AppView {
     /// revision is ready.
     pub takeover: Option<NodeId>,
     /// The services that a user has stopped.
-    pub stopped: BTreeSet<String>,
+    pub stopped: BTreeSet<ServiceName>,
     /// The latest request to run each job, by service name.
-    pub job_triggers: BTreeMap<String, JobTrigger>,
+    pub job_triggers: BTreeMap<ServiceName, JobTrigger>,
     /// The last recorded run of each job replica.
     pub job_runs: JobRuns,
     /// The latest deploy attempt, which names the revision that the user wants.
@@ -54,7 +56,7 @@ pub struct AppView {
     /// The attempts that are recorded as failed.
     pub failed: BTreeSet<Attempt>,
     /// The desired state of the services in each relevant revision, by revision and service name.
-    pub revisions: BTreeMap<Revision, BTreeMap<String, ServiceTarget>>,
+    pub revisions: BTreeMap<Revision, BTreeMap<ServiceName, ServiceTarget>>,
     /// The app's tasks, as the members report them.
     pub tasks: Vec<TaskView>,
     /// The downloads for future tasks, as the members report them.
@@ -90,12 +92,12 @@ impl AppView {
     }
 
     /// Returns the service `name` of the target revision.
-    pub(super) fn service(&self, name: &str) -> Option<&ServiceTarget> {
+    pub(super) fn service(&self, name: &ServiceName) -> Option<&ServiceTarget> {
         self.revisions.get(self.target_revision())?.get(name)
     }
 
     /// Returns all services of the target revision, with their names.
-    pub(super) fn services(&self) -> impl Iterator<Item = (&String, &ServiceTarget)> {
+    pub(super) fn services(&self) -> impl Iterator<Item = (&ServiceName, &ServiceTarget)> {
         self.revisions.get(self.target_revision()).into_iter().flatten()
     }
 
@@ -103,7 +105,7 @@ impl AppView {
     /// member.
     pub(super) fn network_group<'a>(
         &'a self,
-        service: &'a str,
+        service: &'a ServiceName,
     ) -> impl Iterator<Item = &'a ServiceTarget> {
         let leader = self
             .service(service)
@@ -117,7 +119,7 @@ impl AppView {
     }
 
     /// Returns whether `node` has data of `service`, or of a service that shares its network.
-    pub(super) fn has_data_on(&self, service: &str, node: NodeId) -> bool {
+    pub(super) fn has_data_on(&self, service: &ServiceName, node: NodeId) -> bool {
         self.network_group(service).any(|target| {
             target.all_pinning_resources().any(|key| self.volumes.get(key) == Some(&node))
         })
@@ -127,13 +129,13 @@ impl AppView {
     /// if it has not begun.
     pub(super) fn fetch_state(
         &self,
-        service: &str,
+        service: &ServiceName,
         slot: u32,
         node: NodeId,
     ) -> Option<&FetchState> {
         let target = self.service(service)?;
         let fetch = self.fetches.iter().find(|fetch| {
-            fetch.service == service
+            fetch.service == *service
                 && fetch.slot == slot
                 && fetch.node == node
                 && fetch.fingerprint == target.fingerprint
@@ -143,7 +145,7 @@ impl AppView {
 
     /// Records that `node` has fetched the image and files for a replica, as a dry run or a
     /// simulation assumes.
-    pub(super) fn assume_fetched(&mut self, service: &str, slot: u32, node: NodeId) {
+    pub(super) fn assume_fetched(&mut self, service: &ServiceName, slot: u32, node: NodeId) {
         let Some(target) = self.service(service) else { return };
         let fingerprint = target.fingerprint.clone();
         self.fetches.push(FetchView {
@@ -157,7 +159,7 @@ impl AppView {
     }
 
     /// Returns the memory that each task of `service` reserves, or 0 for an unknown service.
-    pub(super) fn reserved_bytes(&self, service: &str) -> u64 {
+    pub(super) fn reserved_bytes(&self, service: &ServiceName) -> u64 {
         self.service(service).map_or(0, |target| target.reserved_memory_bytes)
     }
 
@@ -166,17 +168,17 @@ impl AppView {
     ///
     /// This is stricter than the opposite of [`Self::needs_new_tasks`], which ignores settings such
     /// as the replicas and the placement.
-    pub(super) fn has_identical_settings(&self, service: &str) -> bool {
+    pub(super) fn has_identical_settings(&self, service: &ServiceName) -> bool {
         self.last_good_service(service) == self.service(service)
     }
 
     /// Returns the service `name` of the last good revision.
-    pub(super) fn last_good_service(&self, name: &str) -> Option<&ServiceTarget> {
+    pub(super) fn last_good_service(&self, name: &ServiceName) -> Option<&ServiceTarget> {
         self.revisions.get(self.last_good.as_ref()?)?.get(name)
     }
 
     /// Returns whether the target revision adds `service`, or changes what its tasks run.
-    pub(super) fn needs_new_tasks(&self, service: &str) -> bool {
+    pub(super) fn needs_new_tasks(&self, service: &ServiceName) -> bool {
         let fingerprint =
             |target: Option<&ServiceTarget>| target.map(|target| target.fingerprint.clone());
         fingerprint(self.last_good_service(service)) != fingerprint(self.service(service))
@@ -185,24 +187,24 @@ impl AppView {
     /// Returns the tasks of `service` that match its fingerprint in the target revision.
     pub(super) fn current_tasks<'a>(
         &'a self,
-        service: &'a str,
+        service: &'a ServiceName,
     ) -> impl Iterator<Item = &'a TaskView> {
         let fingerprint = self.service(service).map(|target| &target.fingerprint);
         self.tasks
             .iter()
-            .filter(move |task| task.service == service && Some(&task.fingerprint) == fingerprint)
+            .filter(move |task| task.service == *service && Some(&task.fingerprint) == fingerprint)
     }
 
     /// Returns whether `service` keeps the tasks of a failed update, because it has
     /// `failure_action: pause`.
-    pub(super) fn is_paused(&self, service: &str) -> bool {
+    pub(super) fn is_paused(&self, service: &ServiceName) -> bool {
         let desired =
             self.revisions.get(self.desired.revision()).and_then(|services| services.get(service));
         let (Some(new), Some(good)) = (desired, self.last_good_service(service)) else {
             return false;
         };
         let is_new =
-            |task: &TaskView| task.service == service && task.fingerprint == new.fingerprint;
+            |task: &TaskView| task.service == *service && task.fingerprint == new.fingerprint;
         self.failed.contains(&self.desired)
             && new.on_failure == FailureAction::Pause
             && new.fingerprint != good.fingerprint
@@ -250,7 +252,7 @@ pub struct ServiceTarget {
     pub binds: BTreeSet<DataKey>,
     /// The service whose network the tasks use, if any. The tasks must run on the member of that
     /// service.
-    pub network_of: Option<String>,
+    pub network_of: Option<ServiceName>,
     /// The dependencies that must be met before a task starts.
     pub needs: Vec<ServiceDependency>,
     /// The time that a task may take to become ready.
@@ -321,7 +323,7 @@ pub enum HostResource {
     /// A volume or a path that the task writes.
     Data(DataKey),
     /// The right to run a service that must never run twice.
-    Exclusive(String),
+    Exclusive(ServiceName),
     /// A port on which the task itself listens.
     Port(u16),
     /// Any ports that a container with host networking may open, although the Compose file does not
@@ -344,7 +346,7 @@ impl HostResource {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceDependency {
     /// The name of the service to wait for.
-    pub service: String,
+    pub service: ServiceName,
     /// The state that the service must reach.
     pub condition: Condition,
     /// Whether the dependent service keeps waiting even after this dependency has failed.
@@ -377,7 +379,7 @@ pub enum Condition {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FetchView {
     /// The service of the future task.
-    pub service: String,
+    pub service: ServiceName,
     /// The replica number of the future task, starting at 1.
     pub slot: u32,
     /// The member that downloads.
@@ -418,7 +420,7 @@ pub struct TaskView {
     /// The member that has the task.
     pub node: NodeId,
     /// The name of the task's service.
-    pub service: String,
+    pub service: ServiceName,
     /// The task's replica number within its service, starting at 1.
     pub slot: u32,
     /// The fingerprint that the service had when the task was started.

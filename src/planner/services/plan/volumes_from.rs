@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use raptor_model::AttemptFailure;
+use raptor_model::{AttemptFailure, ServiceName};
 
 use crate::services::plan::view::AppView;
 
@@ -14,7 +14,7 @@ use crate::services::plan::view::AppView;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VolumesFrom {
     /// The services whose volumes it expects.
-    pub services: BTreeSet<String>,
+    pub services: BTreeSet<ServiceName>,
     /// The paths in its containers at which it really mounts something.
     pub mounted_paths: BTreeSet<String>,
 }
@@ -22,7 +22,7 @@ pub struct VolumesFrom {
 impl VolumesFrom {
     /// Explains why the service lacks the unnamed volume that `owner` has at `path`. Returns `None`
     /// if it does not expect that volume, or mounts something else there.
-    pub(crate) fn explain_lack(&self, owner: &str, path: &str) -> Option<String> {
+    pub(crate) fn explain_lack(&self, owner: &ServiceName, path: &str) -> Option<String> {
         if !self.services.contains(owner) || self.mounted_paths.contains(path) {
             return None;
         }
@@ -55,13 +55,13 @@ pub(super) fn find_lack(view: &AppView) -> Option<AttemptFailure> {
 
 /// Returns the services whose images must be fetched before the target revision may start a task.
 /// The volumes of a service that already has a task are recorded in the document.
-pub(super) fn unchecked_services(view: &AppView) -> BTreeSet<&str> {
+pub(super) fn unchecked_services(view: &AppView) -> BTreeSet<&ServiceName> {
     let mut unchecked = BTreeSet::new();
     let expectations = view.services().filter_map(|(_, target)| target.volumes_from.as_ref());
     for service in expectations.flat_map(|expected| &expected.services) {
         let has_image = view.service(service).is_some_and(|target| target.needs_docker);
         if has_image && view.current_tasks(service).next().is_none() {
-            unchecked.insert(service.as_str());
+            unchecked.insert(service);
         }
     }
     unchecked
@@ -78,20 +78,20 @@ mod tests {
     fn first_deploy() -> AppView {
         let web = ServiceTarget { needs_docker: true, ..target(1, "2") };
         let expected = VolumesFrom {
-            services: ["web".to_owned()].into(),
+            services: ["web".into()].into(),
             mounted_paths: ["/named".to_owned()].into(),
         };
         let backup = ServiceTarget { volumes_from: Some(expected), ..target(1, "2") };
 
         let mut view = update(target(0, "1"), web, Vec::new());
         view.last_good = None;
-        view.revisions.get_mut("b").unwrap().insert("backup".to_owned(), backup);
+        view.revisions.get_mut("b").unwrap().insert("backup".into(), backup);
         view
     }
 
     fn with_image_volume(path: &str) -> AppView {
         let mut view = first_deploy();
-        view.assume_fetched("web", 1, node(1));
+        view.assume_fetched(&"web".into(), 1, node(1));
         view.fetches[0].unnamed_volume_paths.insert(path.to_owned());
         view
     }

@@ -8,7 +8,7 @@ use raptor_model::lease::{Lease, LeaseReport, LeaseTerms, OwnerTenure};
 use raptor_model::service::Replicas;
 use raptor_model::snapshot::RepositoryReport;
 use raptor_model::{
-    AppRecord, AppRecords, AppSpec, AttemptFailure, NodeId, ServiceSpec, TaskId, Timestamp,
+    AppName, AppRecord, AppRecords, AppSpec, AttemptFailure, NodeId, ServiceSpec, TaskId, Timestamp,
 };
 
 use crate::services::plan::{BlockedService, ServicePlan, Step};
@@ -58,7 +58,7 @@ pub fn tenure(record: &AppRecord, owner: NodeId) -> OwnerTenure {
 
 /// Returns the terms of the lease that `owner` should have, or `None` if it should have no lease
 /// for this app.
-pub fn lease_terms((app, record): (&str, &AppRecord), owner: NodeId) -> Option<LeaseTerms> {
+pub fn lease_terms((app, record): (&AppName, &AppRecord), owner: NodeId) -> Option<LeaseTerms> {
     let grantors = *record.ownership.grantors.get(&owner)?;
     let failover_ms = effective_failover_ms(record)?;
     volume_group(app, record, owner)?;
@@ -114,18 +114,18 @@ pub(crate) fn keep_tasks_until_release(
 ///
 /// An app that shares one of the volumes would go on writing to it. An app with a volume of the
 /// same name on the standby would have that volume replaced.
-pub fn shared_volume_obstacle(apps: &AppRecords, app: &str, owner: NodeId) -> Option<String> {
+pub fn shared_volume_obstacle(apps: &AppRecords, app: &AppName, owner: NodeId) -> Option<String> {
     let mut all = app_volumes(apps);
     all.retain(|volume| volume.node == Some(owner));
     let is_used = |name: &str| {
-        all.iter().any(|volume| volume.app == app && volume.name == name && !volume.is_external)
+        all.iter().any(|volume| volume.app == *app && volume.name == name && !volume.is_external)
     };
-    if let Some(shared) = all.iter().find(|other| other.app != app && is_used(&other.name)) {
+    if let Some(shared) = all.iter().find(|other| other.app != *app && is_used(&other.name)) {
         return Some(format!("the app {} also uses {}", shared.app, shared.name));
     }
 
     let standby = apps.get(app)?.ownership.grantors.get(&owner)?.standby;
-    let own = all.iter().filter(|volume| volume.app == app && !volume.is_external);
+    let own = all.iter().filter(|volume| volume.app == *app && !volume.is_external);
     own.filter(|volume| !volume.ownership_keys.is_empty()).find_map(|volume| {
         let other = occupying_app(apps, app, &volume.name, standby)?;
         Some(format!("the app {other} has a different volume {} on the standby", volume.name))

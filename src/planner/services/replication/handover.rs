@@ -100,7 +100,7 @@ mod tests {
     }
 
     fn repository(holder: u64, minutes: &[u64]) -> RepositoryReport {
-        let id = RepositoryId { app: "shop".to_owned(), owner: node(9) };
+        let id = RepositoryId { app: "shop".into(), owner: node(9) };
         let snapshots = minutes.iter().copied().map(snapshot).collect();
         RepositoryReport { id, holder: node(holder), snapshots, notice: None }
     }

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::snapshot::{RepositoryReport, Snapshot, SnapshotKind, SnapshotPolicy};
-use raptor_model::{AppRecord, NodeId};
+use raptor_model::{AppName, AppRecord, NodeId};
 
 use crate::host_groups::HostGroups;
 use crate::services::replication::{VolumeGroup, current_epoch, latest_copy};
@@ -27,7 +27,7 @@ pub struct KeptCopy<'a> {
 /// Returns the volumes that `app` still owns although it was removed, or has stopped mounting them.
 /// A project directory has an entry for each path. The driver of a kept volume is not recorded, so
 /// [`AppVolume::is_docker_volume`] is always false.
-pub fn kept_volumes(app: &str, record: &AppRecord) -> Vec<AppVolume> {
+pub fn kept_volumes(app: &AppName, record: &AppRecord) -> Vec<AppVolume> {
     if record.owners.is_empty() {
         return Vec::new();
     }
@@ -54,7 +54,7 @@ pub fn kept_volumes(app: &str, record: &AppRecord) -> Vec<AppVolume> {
 
 /// Returns the latest snapshot in `repositories` of each of the [`kept_volumes`] that has any.
 pub fn kept_copies<'a>(
-    app: &str,
+    app: &AppName,
     record: &AppRecord,
     repositories: impl IntoIterator<Item = &'a RepositoryReport> + Clone,
 ) -> impl Iterator<Item = KeptCopy<'a>> {
@@ -196,7 +196,7 @@ pub fn assess_kept_group(
 
 /// Groups the [`kept_volumes`] that `is_selected` accepts by their owner, for a requested snapshot.
 pub fn kept_volume_groups(
-    app: &str,
+    app: &AppName,
     record: &AppRecord,
     is_selected: impl Fn(&AppVolume) -> bool,
 ) -> Vec<VolumeGroup> {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raptor_model::display::abridged_list;
 use raptor_model::snapshot::{RepositoryReport, Snapshot, VolumeProtectionStatus};
 use raptor_model::volume_history::DataOrigin;
-use raptor_model::{AppRecord, AppRecords, NodeId, Problem, Subject};
+use raptor_model::{AppName, AppRecord, AppRecords, NodeId, Problem, Subject};
 
 use crate::host_groups::HostGroups;
 use crate::problems::volumes::VolumeCondition;
@@ -33,7 +33,7 @@ pub fn protecting_standbys(
 /// Returns a warning for each group of volumes that has too few standbys on other hosts, or no copy
 /// there since its owner changed. The loss of the last such standby is a problem.
 pub fn assess_protection(
-    app: &str,
+    app: &AppName,
     record: &AppRecord,
     members: &BTreeMap<NodeId, MemberWithCopyReport<'_>>,
     host_groups: &HostGroups,

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use raptor_model::snapshot::{RepositoryId, RepositoryReport, Snapshot};
 use raptor_model::volume_history::{DataOrigin, Generation};
-use raptor_model::{AppRecord, AppRecords, DataKey, MemberAttributes, Name, NodeId, Purpose};
+use raptor_model::{
+    AppName, AppRecord, AppRecords, DataKey, MemberAttributes, Name, NodeId, Purpose, ServiceName,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::services::forks::{has_leftover, leftovers};
@@ -20,7 +22,7 @@ use crate::services::volumes::{
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryPlan {
     /// The name of the app.
-    pub app: String,
+    pub app: AppName,
     /// The member that owns the volumes until the recovery.
     pub previous_owner: NodeId,
     /// The new owner. This equals `previous_owner` if that member is reachable and keeps the
@@ -29,7 +31,7 @@ pub struct RecoveryPlan {
     /// The name of the new owner.
     pub owner_name: Name,
     /// The services that mount the recovered volumes, and therefore start on the new owner.
-    pub services: BTreeSet<String>,
+    pub services: BTreeSet<ServiceName>,
     /// The recovered volumes. A project directory appears once for each snapshot that provides some
     /// of its paths.
     pub volumes: Vec<RecoveredVolume>,
@@ -66,7 +68,7 @@ pub struct RecoveredVolume {
 impl RecoveredVolume {
     /// Returns the data from which the new generation of `key` starts. `key` is one of
     /// [`Self::keys`].
-    pub fn origin(&self, app: &str, record: &AppRecord, key: &DataKey) -> DataOrigin {
+    pub fn origin(&self, app: &AppName, record: &AppRecord, key: &DataKey) -> DataOrigin {
         if let Some((repository, _, snapshot)) = &self.copy {
             return snapshot_origin(app, record, key, repository, snapshot);
         }
@@ -84,7 +86,7 @@ impl RecoveredVolume {
 
 /// Returns the origin to record for a new generation of `key` that starts from `snapshot`.
 pub fn snapshot_origin(
-    app: &str,
+    app: &AppName,
     record: &AppRecord,
     key: &DataKey,
     repository: &RepositoryId,
@@ -100,7 +102,7 @@ pub fn snapshot_origin(
     // If the volume is shared, another app may have taken the snapshot, with epochs of its own.
     let candidates = history.generations.values().filter(|generation| {
         generation.owner == repository.owner
-            && (generation.epoch <= taken.epoch || repository.app != app)
+            && (generation.epoch <= taken.epoch || repository.app != *app)
     });
     let Some(parent) = candidates.max_by_key(|generation| generation.epoch) else {
         return DataOrigin::Unrelated;
@@ -177,7 +179,7 @@ pub enum RecoveryError {
     #[error("{app} shares a volume with another app, which has it on {member}")]
     SharedElsewhere {
         /// The app that was to be recovered.
-        app: String,
+        app: AppName,
         /// The member that has the shared volume now.
         member: Name,
     },
@@ -195,7 +197,7 @@ pub enum RecoveryError {
         /// The name that both volumes have.
         volume: String,
         /// The app whose volume would be overwritten.
-        other_app: String,
+        other_app: AppName,
         /// The member that would become the new owner.
         member: Name,
     },
@@ -274,7 +276,8 @@ pub fn plan_recovery(
         return Err(RecoveryError::NoCopyOfPath { volume: name.to_owned(), path: path.clone() });
     }
 
-    let services: BTreeSet<String> = lost.into_iter().flat_map(|volume| volume.services).collect();
+    let services: BTreeSet<ServiceName> =
+        lost.into_iter().flat_map(|volume| volume.services).collect();
     let fits = |member: &MemberAttributes| placement_allows(record, &services, member);
     // A worker cannot read another member's repository.
     let able = members.iter().filter(|member| {
@@ -335,7 +338,7 @@ fn no_copy_error(
 /// Returns whether the placement rules of all `services` allow `member`, whatever its architecture.
 fn placement_allows(
     record: &AppRecord,
-    services: &BTreeSet<String>,
+    services: &BTreeSet<ServiceName>,
     member: &MemberAttributes,
 ) -> bool {
     let mut specs = services
@@ -373,7 +376,7 @@ fn uncopied_paths(wanted: &[AppVolume], found: &[RecoveredVolume]) -> Vec<String
 /// there.
 fn name_conflict(
     apps: &AppRecords,
-    app: &str,
+    app: &AppName,
     volumes: &[RecoveredVolume],
     member: &MemberAttributes,
 ) -> Option<RecoveryError> {
@@ -390,7 +393,7 @@ fn name_conflict(
 /// Plans a recovery that leaves the data on `owner`. This lets the owner run its tasks again when
 /// no member renews its lease.
 pub fn plan_recovery_in_place(
-    (app, record): (&str, &AppRecord),
+    (app, record): (&AppName, &AppRecord),
     owner: &MemberAttributes,
 ) -> RecoveryPlan {
     let mut all = volumes_of(app, record);
@@ -419,7 +422,7 @@ pub fn plan_recovery_in_place(
 ///
 /// This is false for the data of a global service, and for a volume that only an earlier revision
 /// mounted.
-fn is_awaited(record: &AppRecord, app: &str, data: &str) -> bool {
+fn is_awaited(record: &AppRecord, app: &AppName, data: &str) -> bool {
     record.owners.get_key_value(data).is_some_and(|(key, _)| key.is_host_path())
         || volumes_of(app, record)
             .iter()

@@ -10,7 +10,7 @@ use raptor_model::snapshot::{
     SnapshotKind, VolumeProtectionStatus,
 };
 use raptor_model::time::millis;
-use raptor_model::{AppRecord, Name, NodeId, Problem, Subject, SubjectKind, Timestamp};
+use raptor_model::{AppName, AppRecord, Name, NodeId, Problem, Subject, SubjectKind, Timestamp};
 
 use self::failover::FailoverOutlook;
 use crate::problems::volumes::{CopyAge, CopyObstacle, NamedSnapshot, Recovery, VolumeCondition};
@@ -37,7 +37,7 @@ pub struct MemberWithCopyReport<'a> {
 
 /// The inputs of [`assess_replication`], and the problems that it has found so far.
 struct Assessment<'a> {
-    app: &'a str,
+    app: &'a AppName,
     record: &'a AppRecord,
     members: &'a BTreeMap<NodeId, MemberWithCopyReport<'a>>,
     now: Timestamp,
@@ -47,7 +47,7 @@ struct Assessment<'a> {
 /// Returns the replication status of each replicated volume of an app, and the problems to show to
 /// the user.
 pub fn assess_replication(
-    (app, record): (&str, &AppRecord),
+    (app, record): (&AppName, &AppRecord),
     members: &BTreeMap<NodeId, MemberWithCopyReport<'_>>,
     now: Timestamp,
 ) -> (Vec<VolumeProtectionStatus>, Vec<Problem>) {
@@ -69,7 +69,7 @@ impl<'a> Assessment<'a> {
         let reports = self.members.values().filter_map(|member| member.report);
         reports
             .flat_map(|report| &report.repositories)
-            .filter(move |repository| repository.id.app == app)
+            .filter(move |repository| repository.id.app == *app)
     }
 
     fn name(&self, node: NodeId) -> &'a str {

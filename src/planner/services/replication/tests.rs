@@ -77,7 +77,7 @@ fn snapshot(minute: u32, epoch: u64) -> Snapshot {
 }
 
 fn repository(owner: u64, holder: u64, snapshots: Vec<Snapshot>) -> RepositoryReport {
-    let id = RepositoryId { app: "shop".to_owned(), owner: node(owner) };
+    let id = RepositoryId { app: "shop".into(), owner: node(owner) };
     RepositoryReport { id, holder: node(holder), snapshots, notice: None }
 }
 
@@ -111,7 +111,7 @@ fn recovered(changes: &[(u64, u64, u64)]) -> AppRecord {
 #[test]
 fn only_own_volumes_are_copied_and_the_rest_is_named() {
     let record = shop();
-    let [group] = &volume_groups("shop", &record)[..] else { panic!() };
+    let [group] = &volume_groups(&"shop".into(), &record)[..] else { panic!() };
     let names: Vec<&str> = group.volumes.iter().map(|volume| volume.name.as_str()).collect();
     assert_eq!(
         (names, group.required_standbys(), group.interval()),
@@ -131,7 +131,7 @@ fn snapshot_of_a_deleted_volume_is_no_copy_of_its_namesake() {
     let id = |epoch| Generation::id_of(epoch, node(1));
     generations.get_mut(&id(1)).unwrap().origin = DataOrigin::Ended { parent: id(0) };
     generations.get_mut(&id(2)).unwrap().origin = DataOrigin::Recreated { parent: id(1) };
-    let volume = &volumes_of("shop", &record)[0];
+    let volume = &volumes_of(&"shop".into(), &record)[0];
     let is_copy = |epoch| {
         latest_copy(&record, volume, &[repository(1, 2, vec![snapshot(5, epoch)])]).is_some()
     };
@@ -144,7 +144,7 @@ fn volume_that_was_deleted_since_its_snapshots_is_restored_and_not_recovered() {
     let generations = &mut record.data.histories.get_mut("shop_db").unwrap().generations;
     let id = |epoch| Generation::id_of(epoch, node(1));
     generations.get_mut(&id(2)).unwrap().origin = DataOrigin::Recreated { parent: id(1) };
-    let apps = [("shop".to_owned(), record.into())].into();
+    let apps = [("shop".into(), record.into())].into();
     let repositories = [repository(1, 2, vec![snapshot(5, 0)])];
     let members = [member(1, Role::Full), member(2, Role::Full)];
 
@@ -162,7 +162,7 @@ fn uncopied_volume_whose_member_has_left_has_a_remedy() {
     let mut record = shop();
     record.owners.retain(|key, _| key.as_str() == "shop_cache");
 
-    let (_, problems) = assess_replication(("shop", &record), &BTreeMap::new(), at(1));
+    let (_, problems) = assess_replication((&"shop".into(), &record), &BTreeMap::new(), at(1));
 
     let [problem] = &problems[..] else { panic!("{problems:?}") };
     assert!(
@@ -183,7 +183,7 @@ fn kept_volume_keeps_its_last_snapshot_until_it_is_deleted() {
 
     let mut removed = AppRecord { intent: AppIntent::default(), ..recovered(&[]) };
     assert_eq!(after_a_month(&removed), 1);
-    assert!(kept_volumes("shop", &shop()).is_empty());
+    assert!(kept_volumes(&"shop".into(), &shop()).is_empty());
 
     removed.owners.remove("shop_db");
     assert_eq!(after_a_month(&removed), 0);
@@ -193,7 +193,8 @@ fn kept_volume_keeps_its_last_snapshot_until_it_is_deleted() {
 fn snapshot_of_a_kept_volume_is_outdated_by_a_restore() {
     let state = |record: AppRecord, repositories: &[RepositoryReport]| {
         let removed = AppRecord { intent: AppIntent::default(), ..record };
-        let groups = kept_volume_groups("shop", &removed, |volume| volume.name == "shop_db");
+        let groups =
+            kept_volume_groups(&"shop".into(), &removed, |volume| volume.name == "shop_db");
         kept_copy_state(&removed, &groups[0].volumes[0], repositories)
     };
     let saved = Snapshot { kind: SnapshotKind::BeforeRestore, ..snapshot(7, 0) };
@@ -221,7 +222,8 @@ fn kept_volume_gets_a_new_copy_once_its_standby_is_lost() {
             awaited: awaited.iter().copied().map(node).collect(),
             host_groups: &HostGroups::default(),
         };
-        let groups = kept_volume_groups("shop", &removed, |volume| volume.name == "shop_db");
+        let groups =
+            kept_volume_groups(&"shop".into(), &removed, |volume| volume.name == "shop_db");
         assess_kept_group(&removed, &groups[0], &members)
     };
     let snapshot_on = |holder, lost: &[u64]| KeptProtection::NeedsSnapshot {
@@ -244,7 +246,11 @@ fn kept_volume_gets_a_new_copy_once_its_standby_is_lost() {
 #[test]
 fn only_the_latest_owner_starts_a_task_with_a_volume_that_has_changed_hands() {
     let is_refused = |record: &AppRecord, name: &str, number| {
-        has_volume_moved_away(("shop", record), ("db", &[name.to_owned()]), node(number))
+        has_volume_moved_away(
+            (&"shop".into(), record),
+            (&"db".into(), &[name.to_owned()]),
+            node(number),
+        )
     };
     let moved = recovered(&[(1, 1, 2)]);
     assert_eq!([1, 2].map(|number| is_refused(&moved, "shop_db", number)), [true, false]);
@@ -254,8 +260,8 @@ fn only_the_latest_owner_starts_a_task_with_a_volume_that_has_changed_hands() {
 #[test]
 fn later_owner_counts_for_a_document_that_is_older_than_its_snapshots() {
     let record = shop();
-    let apps = [("shop".to_owned(), shop().into())].into();
-    let volume = &volume_groups("shop", &record)[0].volumes[0];
+    let apps = [("shop".into(), shop().into())].into();
+    let volume = &volume_groups(&"shop".into(), &record)[0].volumes[0];
     for (minute, expected) in [(9, "9"), (1, "5")] {
         let mut repositories =
             [repository(1, 2, vec![snapshot(5, 0)]), repository(2, 3, vec![snapshot(minute, 1)])];
@@ -271,7 +277,7 @@ fn long_interval_of_one_volume_does_not_slow_down_the_others() {
         let spec = record.intent.revisions.values().next().unwrap().to_string();
         let spec = spec.replace(r#""copies":0"#, &format!(r#""every_ms":{every_ms}"#));
         record.intent.revisions = [("a".into(), spec.into())].into();
-        volume_groups("shop", &record)[0].interval()
+        volume_groups(&"shop".into(), &record)[0].interval()
     };
     assert_eq!([interval(60_000), interval(3_600_000)], [MINUTE, 5 * MINUTE]);
 }
@@ -279,7 +285,7 @@ fn long_interval_of_one_volume_does_not_slow_down_the_others() {
 #[test]
 fn recovery_never_goes_by_the_clock_of_a_member_that_has_lost() {
     let record = recovered(&[(1, 1, 2)]);
-    let volume = &volumes_of("shop", &record)[0];
+    let volume = &volumes_of(&"shop".into(), &record)[0];
     let fork = Snapshot { kind: SnapshotKind::Fork, ..snapshot(50, 1) };
     let damaged = Snapshot { is_damaged: true, ..snapshot(52, 1) };
     let repositories = [
@@ -304,14 +310,14 @@ fn copy_of_an_owner_from_before_the_volume_came_back_is_older_than_that_of_the_o
         [(&[(1, 1, 2), (2, 2, 1)][..], "5"), (&[(1, 1, 2), (2, 2, 2)], "5"), (&[(1, 1, 1)], "1")]
     {
         let record = recovered(changes);
-        let volume = &volumes_of("shop", &record)[0];
+        let volume = &volumes_of(&"shop".into(), &record)[0];
         assert_eq!(latest_copy(&record, volume, &repositories).unwrap().1.id, expected);
     }
 }
 
 #[test]
 fn recovery_takes_copies_empties_caches_and_names_what_stays_behind() {
-    let apps: AppRecords = [("shop".to_owned(), shop().into())].into();
+    let apps: AppRecords = [("shop".into(), shop().into())].into();
     let members = [
         member(3, Role::Full),
         member(2, Role::Full),
@@ -362,7 +368,7 @@ fn problems(
 ) -> Vec<String> {
     let names: [Name; 2] = ["a", "b"].map(|name| name.parse().unwrap());
     let owner = own.map(|own| MemberReplicationReport {
-        owned: [("shop".to_owned(), own)].into(),
+        owned: [("shop".into(), own)].into(),
         ..MemberReplicationReport::default()
     });
     let standby = MemberReplicationReport {
@@ -388,7 +394,7 @@ fn problems(
             },
         ),
     ];
-    let (_, problems) = assess_replication(("shop", &shop()), &members.into(), at(minute));
+    let (_, problems) = assess_replication((&"shop".into(), &shop()), &members.into(), at(minute));
     problems.iter().map(|problem| format!("{:?}: {problem}", problem.severity)).collect()
 }
 
@@ -398,7 +404,7 @@ fn unreachable_standby_is_suggested_before_an_empty_volume() {
     let dead = |name| MemberWithCopyReport { name, report: None, unreachable_since: Some(at(7)) };
     let members = [(node(1), dead(&names[0])), (node(2), dead(&names[1]))];
 
-    let (_, problems) = assess_replication(("shop", &shop()), &members.into(), at(8));
+    let (_, problems) = assess_replication((&"shop".into(), &shop()), &members.into(), at(8));
     let expected = "bring back b, which should have a copy of shop_db; as a last resort, run `raptor volume create";
     assert!(problems[0].remedy.to_string().contains(expected), "{problems:?}");
 }
@@ -491,19 +497,19 @@ fn hint_for_a_fork_names_every_volume_that_forgetting_deletes() {
 fn fork_is_adopted_only_while_all_of_its_volumes_continue_from_it() {
     let mut fork = Snapshot { name: "fork-a".to_owned(), ..snapshot(4, 0) };
     let mut record = recovered(&[(1, 1, 2)]);
-    assert!(!is_fork_restored("shop", &record, &fork));
+    assert!(!is_fork_restored(&"shop".into(), &record, &fork));
 
     let restored =
         RestoredFork { name: fork.name.clone(), generation: Generation::id_of(1, node(2)) };
     record.data.restored_forks.insert("shop_db".into(), restored);
-    assert!(is_fork_restored("shop", &record, &fork));
+    assert!(is_fork_restored(&"shop".into(), &record, &fork));
 
     let mut recovered_again = recovered(&[(1, 1, 2), (2, 2, 3)]);
     recovered_again.data.restored_forks.clone_from(&record.data.restored_forks);
-    assert!(!is_fork_restored("shop", &recovered_again, &fork));
+    assert!(!is_fork_restored(&"shop".into(), &recovered_again, &fork));
 
     fork.volumes.insert("shop_cache".to_owned(), SnapshotVolume::default());
-    assert!(!is_fork_restored("shop", &record, &fork));
+    assert!(!is_fork_restored(&"shop".into(), &record, &fork));
 }
 
 #[test]
@@ -524,10 +530,13 @@ fn copy_on_the_host_of_the_owner_is_no_protection() {
             },
         ),
     ]);
-    let (mut statuses, _) = assess_replication(("shop", &shop()), &members, at(5));
+    let (mut statuses, _) = assess_replication((&"shop".into(), &shop()), &members, at(5));
     let mut host_groups = HostGroups::default();
 
-    assert_eq!(assess_protection("shop", &shop(), &members, &host_groups, &mut statuses), []);
+    assert_eq!(
+        assess_protection(&"shop".into(), &shop(), &members, &host_groups, &mut statuses),
+        []
+    );
     assert_eq!(statuses[0].protected_at, Some(at(4)));
     assert_eq!(statuses[0].protected_by, names[1..]);
 
@@ -541,11 +550,13 @@ fn copy_on_the_host_of_the_owner_is_no_protection() {
     };
     let mut bereft = alone.clone();
     bereft.ownership.replicating_members.insert(node(1));
-    let problems = assess_protection("shop", &bereft, &members, &host_groups, &mut statuses);
+    let problems =
+        assess_protection(&"shop".into(), &bereft, &members, &host_groups, &mut statuses);
     assert!(!problems[0].is_warning(), "the volume had a standby");
 
     for record in [shop(), alone] {
-        let warnings = assess_protection("shop", &record, &members, &host_groups, &mut statuses);
+        let warnings =
+            assess_protection(&"shop".into(), &record, &members, &host_groups, &mut statuses);
         assert!(warnings[0].is_warning());
         assert!(warnings[0].to_string().contains("no standby on another host"));
         assert!(statuses[0].protected_at.is_none() && statuses[0].protected_by.is_empty());
@@ -560,13 +571,14 @@ fn worker_cannot_report_unsaved_writes_of_an_app_that_it_never_owned() {
         ..OwnerReplicationReport::default()
     };
     let report = MemberReplicationReport {
-        owned: [("shop".to_owned(), lie)].into(),
+        owned: [("shop".into(), lie)].into(),
         ..MemberReplicationReport::default()
     };
     let worker =
         MemberWithCopyReport { name: &name, report: Some(&report), unreachable_since: None };
 
-    let (_, problems) = assess_replication(("shop", &shop()), &[(node(9), worker)].into(), at(1));
+    let (_, problems) =
+        assess_replication((&"shop".into(), &shop()), &[(node(9), worker)].into(), at(1));
 
     assert!(problems.iter().all(|problem| !problem.to_string().contains("forged")), "{problems:?}");
 }
@@ -574,7 +586,7 @@ fn worker_cannot_report_unsaved_writes_of_an_app_that_it_never_owned() {
 #[test]
 fn restarted_owner_does_not_say_that_a_silent_standby_has_no_copy() {
     let names: [Name; 2] = ["a", "b"].map(|name| name.parse().unwrap());
-    let owned = [("shop".to_owned(), OwnerReplicationReport::default())].into();
+    let owned = [("shop".into(), OwnerReplicationReport::default())].into();
     let report = MemberReplicationReport { owned, ..MemberReplicationReport::default() };
     let members = [
         (
@@ -590,7 +602,7 @@ fn restarted_owner_does_not_say_that_a_silent_standby_has_no_copy() {
             MemberWithCopyReport { name: &names[1], report: None, unreachable_since: Some(at(0)) },
         ),
     ];
-    let (_, problems) = assess_replication(("shop", &shop()), &members.into(), at(1));
+    let (_, problems) = assess_replication((&"shop".into(), &shop()), &members.into(), at(1));
     assert!(
         problems[0].to_string().contains("the age of the copy on b is unknown"),
         "{problems:?}"
@@ -685,12 +697,11 @@ fn shared_volume_is_recovered_once_and_from_its_newest_copy() {
         .replace(r#""db":{}"#, r#""db":{"name":"shop_db"}"#);
     other.intent.revisions = [("a".into(), spec.into())].into();
     let mut of_blog = repository(1, 3, vec![snapshot(9, 0)]);
-    of_blog.id.app = "blog".to_owned();
+    of_blog.id.app = "blog".into();
     let repositories = [repository(1, 2, vec![snapshot(4, 0)]), of_blog];
     let members = [member(2, Role::Full), member(3, Role::Full)];
     let plan = |own: AppRecord| {
-        let apps =
-            [("blog".to_owned(), other.clone().into()), ("shop".to_owned(), own.into())].into();
+        let apps = [("blog".into(), other.clone().into()), ("shop".into(), own.into())].into();
         let plan =
             plan_recovery((&apps, "shop_db"), (&members, None), &repositories, false).unwrap();
         (
@@ -710,7 +721,7 @@ fn recovery_avoids_a_different_volume_of_the_same_name() {
     let history = stage.data.histories.get_mut("shop_db").unwrap();
     history.generations.remove(&Generation::id_of(0, node(1)));
     let mut apps: AppRecords =
-        [("shop".to_owned(), shop().into()), ("stage".to_owned(), stage.into())].into();
+        [("shop".into(), shop().into()), ("stage".into(), stage.into())].into();
     let repositories = [repository(1, 2, vec![snapshot(4, 0)])];
     let members = [member(2, Role::Full), member(3, Role::Full)];
     let recover =
@@ -723,14 +734,16 @@ fn recovery_avoids_a_different_volume_of_the_same_name() {
         recover(Some(node(2))).unwrap_err().to_string().contains("stage has a different volume")
     );
 
-    apps.insert("shop".to_owned(), shop_that_fails_over().into());
+    apps.insert("shop".into(), shop_that_fails_over().into());
     Arc::make_mut(apps.get_mut("stage").unwrap()).owners.remove("shop_cache");
-    assert!(shared_volume_obstacle(&apps, "shop", node(1)).unwrap().contains("on the standby"));
+    assert!(
+        shared_volume_obstacle(&apps, &"shop".into(), node(1)).unwrap().contains("on the standby")
+    );
 }
 
 #[test]
 fn recovery_avoids_a_former_owner_with_a_leftover() {
-    let apps: AppRecords = [("shop".to_owned(), recovered(&[(1, 1, 2)]).into())].into();
+    let apps: AppRecords = [("shop".into(), recovered(&[(1, 1, 2)]).into())].into();
     let repositories = [repository(2, 1, vec![snapshot(4, 1)])];
     let members = [member(1, Role::Full), member(3, Role::Full)];
     let recover =
@@ -742,17 +755,14 @@ fn recovery_avoids_a_former_owner_with_a_leftover() {
 
 #[test]
 fn standby_of_a_silent_owner_counts_as_having_data() {
-    let apps: AppRecords = [("shop".to_owned(), shop().into())].into();
+    let apps: AppRecords = [("shop".into(), shop().into())].into();
     assert_eq!(last_copy_holders(&apps, |_| true), []);
     assert_eq!(last_copy_holders(&apps, |member| member != node(1))[0].0, node(2));
     let named = AppRecord {
         ownership: DataOwnership { snapshot_holders: [node(3)].into(), ..shop().ownership },
         ..shop()
     };
-    assert_eq!(
-        last_copy_holders(&[("shop".to_owned(), named.into())].into(), |_| true)[0].0,
-        node(3)
-    );
+    assert_eq!(last_copy_holders(&[("shop".into(), named.into())].into(), |_| true)[0].0, node(3));
 }
 
 /// Returns [`shop`] with `failover: 2m`, and with member 3 as the witness.
@@ -819,7 +829,7 @@ fn switching_failover_off_stops_no_task_before_the_lease_is_released() {
         let mut plan = ServicePlan {
             revision: revision.into(),
             steps: drain.clone(),
-            replicas: [("db".to_owned(), replicas)].into(),
+            replicas: [("db".into(), replicas)].into(),
             ..ServicePlan::default()
         };
         keep_tasks_until_release(&record, node(1), lease, &mut plan);
@@ -841,7 +851,7 @@ fn switching_failover_off_stops_no_task_before_the_lease_is_released() {
 #[test]
 fn failover_needs_silence_and_a_fresh_copy() {
     let record = shop_that_fails_over();
-    let terms = lease_terms(("shop", &record), node(1)).unwrap();
+    let terms = lease_terms((&"shop".into(), &record), node(1)).unwrap();
     let plan = |silent: u32, standby: u32| {
         let owner = UnreachableOwner {
             lease: Some(Lease { serial: 1, terms }),
@@ -852,19 +862,19 @@ fn failover_needs_silence_and_a_fresh_copy() {
     };
     assert_eq!([plan(2, 1), plan(1, 1), plan(2, 0)], [true, false, false].map(Some));
 
-    let group = &volume_groups("shop", &record)[0];
+    let group = &volume_groups(&"shop".into(), &record)[0];
     let repositories = [repository(1, 2, vec![snapshot(4, 0)])];
     assert_eq!(
         [19, 20].map(|minute| has_fresh_copies((&record, group), &repositories, at(minute))),
         [true, false]
     );
     assert!(!has_fresh_copies((&record, group), &[], at(4)));
-    let mut apps = AppRecords::from([("shop".to_owned(), record.clone().into())]);
-    assert_eq!(shared_volume_obstacle(&apps, "shop", node(1)), None);
+    let mut apps = AppRecords::from([("shop".into(), record.clone().into())]);
+    assert_eq!(shared_volume_obstacle(&apps, &"shop".into(), node(1)), None);
     // The other app uses the same names for its volumes.
-    apps.insert("other".to_owned(), shop().into());
+    apps.insert("other".into(), shop().into());
     assert!(
-        shared_volume_obstacle(&apps, "shop", node(1))
+        shared_volume_obstacle(&apps, &"shop".into(), node(1))
             .unwrap()
             .contains("the app other also uses shop_")
     );
@@ -875,7 +885,7 @@ fn status_says_whether_a_volume_would_fail_over_and_why_not() {
     let record = shop_that_fails_over();
     let names = ["a", "b", "c"].map(|name| name.parse::<Name>().unwrap());
     let look = |lease: Option<LeaseReport>, error: Option<&str>| {
-        let leases = lease.map(|lease| [("shop".to_owned(), lease)].into());
+        let leases = lease.map(|lease| [("shop".into(), lease)].into());
         let owner = leases
             .map(|leases| MemberReplicationReport { leases, ..MemberReplicationReport::default() });
         let repository = repository(1, 2, vec![snapshot(4, 0)]);
@@ -900,7 +910,8 @@ fn status_says_whether_a_volume_would_fail_over_and_why_not() {
                 },
             )
         });
-        let (volumes, problems) = assess_replication(("shop", &record), &members.collect(), at(8));
+        let (volumes, problems) =
+            assess_replication((&"shop".into(), &record), &members.collect(), at(8));
         let problems: Vec<String> = problems.iter().map(ToString::to_string).collect();
         (volumes[0].failover.as_ref().unwrap().is_ready, problems.concat())
     };
@@ -933,7 +944,7 @@ fn incomplete_snapshot(minute: u32) -> Snapshot {
 #[test]
 fn incomplete_copy_allows_no_failover() {
     let record = shop();
-    let group = &volume_groups("shop", &record)[0];
+    let group = &volume_groups(&"shop".into(), &record)[0];
     assert!(!has_fresh_copies(
         (&record, group),
         &[repository(1, 2, vec![incomplete_snapshot(4)])],
@@ -961,7 +972,7 @@ fn witness_on_the_host_of_the_owner_gets_a_warning() {
     let mut record = shop();
     record.ownership.grantors.insert(node(1), Grantors { standby: node(2), witness: node(3) });
     let warnings = |host_groups: &HostGroups| {
-        assess_protection("shop", &record, &[].into(), host_groups, &mut [])
+        assess_protection(&"shop".into(), &record, &[].into(), host_groups, &mut [])
     };
 
     let mut host_groups = HostGroups::default();

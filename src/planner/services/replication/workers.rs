@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use raptor_model::snapshot::{
     BEFORE_RESTORE_PREFIX, REPLACED_FILES_PREFIX, Snapshot, SnapshotKind, is_valid_name,
 };
-use raptor_model::{AppRecord, NodeId, Timestamp};
+use raptor_model::{AppName, AppRecord, NodeId, Timestamp};
 
 use crate::services::forks::leftovers;
 use crate::services::replication::{current_epoch, generations, kept_volumes};
@@ -63,7 +63,7 @@ pub struct WorkerUpload<'a> {
     /// The full member that stores the repository.
     pub holder: NodeId,
     /// The name of the app whose volumes the repository has.
-    pub app: &'a str,
+    pub app: &'a AppName,
     /// The app's record in the document, against which the upload is checked.
     pub record: &'a AppRecord,
 }

@@ -1,7 +1,7 @@
 //! Finds the changes of a Compose file that separate a service from the data that it has had.
 
 use raptor_model::service::{Mount, MountSource, Replicas, Runtime, paths_overlap};
-use raptor_model::{AppRecord, AppSpec, DataKey, ServiceSpec};
+use raptor_model::{AppRecord, AppSpec, DataKey, ServiceName, ServiceSpec};
 
 use crate::services::survey::renaming::program;
 use crate::services::survey::{
@@ -187,7 +187,7 @@ fn unmounted_kept_data(
 fn renames_unnamed_volume(input: &DataPlanInput<'_>) -> bool {
     let kept = &input.record.data.kept_unnamed_volumes;
     let services = &input.spec.services;
-    let is_new = |name: &String| kept.values().all(|volume| volume.service != *name);
+    let is_new = |name: &ServiceName| kept.values().all(|volume| volume.service != *name);
 
     kept.values().filter(|volume| !services.contains_key(&volume.service)).any(|volume| {
         services.iter().any(|(name, service)| {

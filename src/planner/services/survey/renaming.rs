@@ -6,7 +6,9 @@
 use std::collections::BTreeSet;
 
 use raptor_model::service::Runtime;
-use raptor_model::{AppRecord, AppSpec, DataKey, ImageReference, ServiceSpec};
+use raptor_model::{
+    AppName, AppRecord, AppSpec, DataKey, ImageReference, ServiceName, ServiceSpec,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::services::exposure::label;
@@ -18,7 +20,7 @@ use crate::services::volumes::data_name;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FormerApp {
     /// The name of that app.
-    pub name: String,
+    pub name: AppName,
     /// Whether `service rm` has removed that app, and has kept its data.
     pub is_removed: bool,
     /// The data of that app. It is never empty.
@@ -104,7 +106,7 @@ fn unnamed_counterparts(
 /// Returns the data of the app `name` that `spec` would mount if it had that name.
 pub fn volumes_under_former_name(
     spec: &AppSpec,
-    name: &str,
+    name: &AppName,
     record: &AppRecord,
 ) -> Vec<FormerVolume> {
     written_data(spec).iter().filter_map(|data| data.counterpart(name, record)).collect()
@@ -120,7 +122,7 @@ struct WrittenData {
 }
 
 impl WrittenData {
-    fn counterpart(&self, app: &str, record: &AppRecord) -> Option<FormerVolume> {
+    fn counterpart(&self, app: &AppName, record: &AppRecord) -> Option<FormerVolume> {
         let key = self
             .volume
             .as_ref()
@@ -152,7 +154,7 @@ fn written_data(spec: &AppSpec) -> BTreeSet<WrittenData> {
 /// Returns whether two revisions have the same services at the same addresses. A second instance of
 /// an app needs other ports or host names.
 fn has_same_services(old: &AppSpec, new: &AppSpec) -> bool {
-    let is_same = |(name, service): (&String, &ServiceSpec)| {
+    let is_same = |(name, service): (&ServiceName, &ServiceSpec)| {
         old.services.get(name).is_some_and(|other| {
             addresses(other) == addresses(service)
                 && program(&old.name, other) == program(&new.name, service)
@@ -168,7 +170,7 @@ fn addresses(service: &ServiceSpec) -> Vec<String> {
 
 /// Returns the repository of the service's image, or `None` for a process. An image that a deploy
 /// builds is named after its `app`, so that prefix is left out.
-pub(super) fn program(app: &str, service: &ServiceSpec) -> Option<String> {
+pub(super) fn program(app: &AppName, service: &ServiceSpec) -> Option<String> {
     let Runtime::Docker { image, .. } = &service.runtime else { return None };
     let repository = ImageReference::parse(image).repository;
     let name = repository.rsplit('/').next().unwrap_or(repository);

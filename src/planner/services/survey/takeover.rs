@@ -135,7 +135,7 @@ fn check_takeover_on_worker(
     let runs_elsewhere = others.any(|member| {
         spec.services.values().any(|service| service.placement.allows(&member.attributes(), ""))
     });
-    if project.name == spec.name && !runs_elsewhere {
+    if project.name == spec.name.as_str() && !runs_elsewhere {
         return Ok(());
     }
 
@@ -151,7 +151,7 @@ fn is_same_project(one: &ComposeProject, other: &ComposeProject) -> bool {
 
 fn is_this_app(spec: &AppSpec, project: &ComposeProject) -> bool {
     let ComposeProject { is_same_directory, has_same_file, was_taken_over, .. } = *project;
-    if project.name != spec.name {
+    if project.name != spec.name.as_str() {
         // One directory may hold the Compose files of several apps.
         return was_taken_over || (is_same_directory && has_same_file);
     }
@@ -194,7 +194,7 @@ pub fn mount_existing_data(
     takeover: &Takeover,
     exists_locally: &dyn Fn(&str) -> bool,
 ) -> BTreeSet<String> {
-    if takeover.project != spec.name {
+    if takeover.project != spec.name.as_str() {
         for (key, volume) in &mut spec.volumes {
             volume.name.get_or_insert_with(|| format!("{}_{key}", takeover.project));
         }
@@ -356,7 +356,7 @@ pub(super) fn check_projects_with_same_name(
             (own.is_none() || is_own)
                 && services.any(|service| sharers.iter().any(|sharer| sharer.may_run(service)))
         };
-        for project in member.projects().iter().filter(|project| project.name == *app) {
+        for project in member.projects().iter().filter(|project| project.name == app.as_str()) {
             if is_own && taken.is_some_and(|taken| is_same_project(taken, project)) {
                 continue;
             }

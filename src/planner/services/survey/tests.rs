@@ -51,7 +51,7 @@ fn container(name: &str, mounts: &[&str]) -> Container {
         name: name.to_owned(),
         image: "docker.io/library/postgres:16".to_owned(),
         is_running: true,
-        service: "db".to_owned(),
+        service: "db".into(),
         number: 1,
         mounts: mounts.collect(),
     }
@@ -65,11 +65,11 @@ impl Case {
             mounts: mounts.iter().copied().map(mount).collect(),
             ..ServiceSpec::default()
         };
-        let mut spec = AppSpec { name: "shop".to_owned(), ..AppSpec::default() };
+        let mut spec = AppSpec { name: "shop".into(), ..AppSpec::default() };
         for name in db.mounts.iter().filter_map(Mount::volume) {
             spec.volumes.insert(name.to_owned(), VolumeSpec::default());
         }
-        spec.services.insert("db".to_owned(), db);
+        spec.services.insert("db".into(), db);
         let member = |number: u64| MemberInventory {
             role: raptor_model::Role::Full,
             node: node(number),
@@ -199,7 +199,7 @@ fn members_of_one_host_have_one_volume_and_another_app_decides_whose() {
     let mut case = Case::new(&["db:/db"]).has(1, "shop_db", DATA).has(2, "shop_db", DATA);
     case.on(2).computer = 1.to_string();
     assert_eq!(case.plan().volumes["shop_db"], node(1));
-    Arc::make_mut(case.apps.entry("other".to_owned()).or_default())
+    Arc::make_mut(case.apps.entry("other".into()).or_default())
         .owners
         .insert("shop_db".into(), node(2));
     assert_eq!(case.plan().volumes["shop_db"], node(2));
@@ -371,7 +371,7 @@ fn project_of_another_name_keeps_its_named_and_anonymous_volumes() {
     case.on(2).projects[0].has_same_file = true;
     let plan = case.plan();
     assert_eq!((plan.volumes["prod_db"], plan.volumes[anonymous.as_str()]), (node(2), node(2)));
-    let volume = UnnamedVolume { service: "db".to_owned(), slot: 1, target: "/var/x".to_owned() };
+    let volume = UnnamedVolume { service: "db".into(), slot: 1, target: "/var/x".to_owned() };
     assert_eq!(plan.unnamed_volumes[&anonymous], volume);
 }
 
@@ -380,7 +380,7 @@ fn takeover_that_would_hide_data_or_drop_a_service_is_refused() {
     let mut case = Case::new(&["db:/db"]);
     case.compose("shop", &["/mnt/db:/db"]).is_same_directory = true;
     case.assert_refused("shop-db-1 on m2 writes /mnt/db at /db, where db would get shop_db");
-    "tools".clone_into(&mut case.on(2).projects[0].containers[0].service);
+    case.on(2).projects[0].containers[0].service = "tools".into();
     case.assert_refused("this deploy does not start tools");
 }
 
@@ -542,7 +542,7 @@ fn app_that_was_removed_continues_only_with_its_current_data() {
 
 #[test]
 fn app_that_was_removed_reuses_its_anonymous_volumes() {
-    let kept = UnnamedVolume { service: "db".to_owned(), slot: 1, target: "/db".to_owned() };
+    let kept = UnnamedVolume { service: "db".into(), slot: 1, target: "/db".to_owned() };
     let after_removal = |mounts: &[&str]| {
         let mut case = Case::new(mounts);
         case.record = removed_after_recovery();
@@ -561,7 +561,7 @@ fn app_that_was_removed_reuses_its_anonymous_volumes() {
     let renamed = |mounts: &[&str]| {
         let mut case = after_removal(mounts);
         let service = case.spec.services.remove("db").unwrap();
-        case.spec.services.insert("store".to_owned(), service);
+        case.spec.services.insert("store".into(), service);
         case
     };
     for plan in [hidden.plan(), renamed(&[":/db"]).plan(), renamed(&[]).plan()] {
@@ -598,10 +598,10 @@ fn kept_anonymous_volume_without_a_recorded_path_is_not_abandoned_unasked() {
 fn renamed_app_is_recognised_by_its_anonymous_volume() {
     let former_app = |mounts: &[&str], service: &str| {
         let mut former = removed_after_recovery();
-        let kept = UnnamedVolume { service: service.to_owned(), slot: 1, target: "/db".to_owned() };
+        let kept = UnnamedVolume { service: service.into(), slot: 1, target: "/db".to_owned() };
         former.data.kept_unnamed_volumes.insert("shop_db".to_owned(), kept);
         let mut case = Case::new(mounts);
-        case.apps.insert("store".to_owned(), former.into());
+        case.apps.insert("store".into(), former.into());
         case.plan().former_app.map(|former| former.name)
     };
 
@@ -614,7 +614,7 @@ fn renamed_app_is_recognised_by_its_anonymous_volume() {
 #[test]
 fn renamed_app_does_not_start_on_the_volume_of_a_former_owner() {
     let mut case = Case::new(&["db:/db"]).has(1, "shop_db", DATA).has(2, "shop_db", DATA);
-    case.apps.insert("store".to_owned(), removed_after_recovery().into());
+    case.apps.insert("store".into(), removed_after_recovery().into());
     assert_eq!(case.plan().volumes["shop_db"], node(2));
 
     case.db().placement.members = ["m1".to_owned()].into();
@@ -738,7 +738,7 @@ fn volume_stays_with_the_runtime_that_it_was_created_for() {
 
     let mut case = Case::new(&["db:/db"]);
     let process = ServiceSpec { runtime: Runtime::Process, ..case.db().clone() };
-    case.spec.services.insert("backup".to_owned(), process);
+    case.spec.services.insert("backup".into(), process);
     case.assert_refused("cannot share the volume shop_db");
 }
 
@@ -762,19 +762,19 @@ fn service_that_loses_its_data_needs_confirmation() {
 fn renamed_service_asks_only_about_its_unnamed_volume() {
     let mut case = Case::new(&["db:/db"]).has(1, "shop_db", DATA);
     case.accept();
-    let unnamed = UnnamedVolume { service: "db".to_owned(), slot: 1, target: "/x".to_owned() };
+    let unnamed = UnnamedVolume { service: "db".into(), slot: 1, target: "/x".to_owned() };
     case.record.ownership.unnamed_volumes.insert("98b7c7".to_owned(), unnamed);
     assert!(case.plan().missing_data.is_empty());
 
     let service = case.spec.services.remove("db").unwrap();
-    case.spec.services.insert("postgres".to_owned(), service);
+    case.spec.services.insert("postgres".into(), service);
     assert_eq!(case.plan().missing_data, ["start without the data in 98b7c7"]);
 }
 
 #[test]
 fn renamed_app_does_not_start_without_the_kept_volume() {
     let mut case = Case::new(&["db:/db"]);
-    case.apps.insert("store".to_owned(), removed_after_recovery().into());
+    case.apps.insert("store".into(), removed_after_recovery().into());
     case.assert_refused("shop_db is missing on m2");
 
     let mut case = case.has(2, "shop_db", DATA);
@@ -808,11 +808,11 @@ fn scaling_reports_only_data_that_gets_a_second_writer() {
         let mut case = Case::new(&[mount]).has(1, "/var/run/docker.sock", DATA);
         case.accept();
         let shares = |case: &Case, replicas| {
-            shared_writes_after_scaling(&case.record, "db", replicas).is_some()
+            shared_writes_after_scaling(&case.record, &"db".into(), replicas).is_some()
         };
         assert_eq!((shares(&case, 1), shares(&case, 2)), (false, is_shared), "{mount}");
 
-        case.record.scale.insert("db".to_owned(), 2);
+        case.record.scale.insert("db".into(), 2);
         assert!(!shares(&case, 3), "{mount}");
     }
 }
@@ -843,7 +843,7 @@ fn scaled_service_that_gains_an_existing_volume_is_a_second_writer() {
     let mut case = Case::new(&["db:/db:ro"]).has(1, "shop_db", DATA);
     case.accept();
     case.record.owners.insert("shop_db".into(), node(1));
-    case.record.scale.insert("db".to_owned(), 2);
+    case.record.scale.insert("db".into(), 2);
 
     case.db().mounts = vec![mount("db:/db")];
     assert_eq!(case.plan().shared_writes.len(), 1);
@@ -858,8 +858,8 @@ fn renamed(mounts: &[&str], key: &str) -> Case {
     old.record.intent.desired = old.spec.revision().as_str().into();
 
     let mut case = Case::new(mounts);
-    "store".clone_into(&mut case.spec.name);
-    case.apps.insert("shop".to_owned(), old.record.into());
+    case.spec.name = "store".into();
+    case.apps.insert("shop".into(), old.record.into());
     case
 }
 
@@ -873,7 +873,7 @@ fn renamed_app_is_recognised_before_it_starts_empty() {
     }
 
     let mut case = renamed(&["db:/db"], "shop_db");
-    case.apps.insert("shop".to_owned(), removed_after_recovery().into());
+    case.apps.insert("shop".into(), removed_after_recovery().into());
     assert!(case.plan().former_app.unwrap().is_removed);
 }
 
@@ -882,7 +882,7 @@ fn other_apps_are_not_taken_for_a_renamed_app() {
     let changes: [fn(&mut Case); 4] = [
         |case| case.db().ports.push(PublishedPort { published: Some(1), ..Default::default() }),
         |case| case.db().runtime = Runtime::Process,
-        |case| drop(case.spec.services.insert("web".to_owned(), ServiceSpec::default())),
+        |case| drop(case.spec.services.insert("web".into(), ServiceSpec::default())),
         |case| {
             case.spec.volumes.get_mut("db").unwrap().name = Some("shop_db".to_owned());
             case.on(1).found.insert("shop_db".to_owned(), DATA);

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use raptor_model::service::Replicas;
-use raptor_model::{AppRecord, AppSpec, DataKey};
+use raptor_model::{AppRecord, AppSpec, DataKey, ServiceName};
 use serde::{Deserialize, Serialize};
 
 use crate::services::desired::written_ownership_keys;
@@ -16,7 +16,7 @@ use crate::services::survey::continuity::has_owner;
 /// A service whose replicas begin to write to the same data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedWrites {
-    service: String,
+    service: ServiceName,
     replicas: u32,
     /// The ownership keys of the volumes and paths.
     keys: Vec<DataKey>,
@@ -37,7 +37,7 @@ impl fmt::Display for SharedWrites {
 /// Returns the data that gets a second writer if `service` is scaled to `replicas`.
 pub fn shared_writes_after_scaling(
     record: &AppRecord,
-    service: &str,
+    service: &ServiceName,
     replicas: u32,
 ) -> Option<SharedWrites> {
     // During a deploy, the number applies to both revisions.
@@ -61,7 +61,7 @@ pub(super) fn shared_writes_after_deploy(record: &AppRecord, spec: &AppSpec) -> 
 pub fn shared_writes_of_revision(
     record: &AppRecord,
     spec: &AppSpec,
-    scale: &BTreeMap<String, u32>,
+    scale: &BTreeMap<ServiceName, u32>,
 ) -> Vec<SharedWrites> {
     let mut found = Vec::new();
     for name in spec.services.keys() {
@@ -80,7 +80,7 @@ pub fn shared_writes_of_revision(
 fn new_shared_writes(
     record: &AppRecord,
     spec: &AppSpec,
-    name: &str,
+    name: &ServiceName,
     replicas: u32,
 ) -> Option<SharedWrites> {
     let mut keys = shared_keys(spec, name, replicas);
@@ -112,7 +112,7 @@ fn shared_keys(spec: &AppSpec, name: &str, replicas: u32) -> Vec<DataKey> {
     keys
 }
 
-fn replica_count(spec: &AppSpec, name: &str, scale: &BTreeMap<String, u32>) -> u32 {
+fn replica_count(spec: &AppSpec, name: &str, scale: &BTreeMap<ServiceName, u32>) -> u32 {
     let in_file = match spec.services.get(name).map(|service| service.replicas) {
         Some(Replicas::Count(count)) => count,
         Some(Replicas::Unset | Replicas::Global) => 1,

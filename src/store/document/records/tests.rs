@@ -103,7 +103,7 @@ fn apps_from_json(document: &Document) -> AppRecords {
     let objects_in = |section: &str| {
         let entries = value[section].as_object().into_iter().flatten();
         let objects = entries.filter(|(_, value)| value.is_object());
-        objects.map(|(name, value)| (name.clone(), value.to_string()))
+        objects.map(|(name, value)| (name.as_str().into(), value.to_string()))
     };
     AppRecord::read_all(objects_in(APPS_SECTION), objects_in(VOLUME_HISTORIES_SECTION))
 }

@@ -147,7 +147,9 @@ fn container_is_started_once_and_adopted_by_the_next_agent() {
     assert_eq!(app.start_agent(member("other")).list(), []);
     app.agent().remove(&spec.id);
     assert_eq!(app.agent().list(), []);
-    app.agent().run(app.agent().runtime.remove_networks(spec.cluster, &app.name)).unwrap();
+    app.agent()
+        .run(app.agent().runtime.remove_networks(spec.cluster, &app.name.as_str().into()))
+        .unwrap();
     let filter = format!("label=raptor.app={}", app.name);
     assert_eq!(docker(&["network", "ls", "--quiet", "--filter", &filter]), "");
 }

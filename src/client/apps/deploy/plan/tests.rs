@@ -48,7 +48,12 @@ fn facts_after(earlier: Option<&PlannedDeploy>) -> DeployFacts {
             apps,
             machines: MachineRecords::new(),
             members: Vec::new(),
-            secrets: AppSecrets::new("shop", AppKey::new(b"key", "shop"), stored, &document),
+            secrets: AppSecrets::new(
+                &"shop".into(),
+                AppKey::new(b"key", &"shop".into()),
+                stored,
+                &document,
+            ),
         },
         survey: DataSurvey::default(),
         files: MountedFiles::default(),

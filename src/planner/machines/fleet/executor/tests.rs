@@ -364,7 +364,7 @@ fn disk_passes_its_check_only_with_copies_of_reachable_owners_and_without_guests
     let scenario = FleetScenario::of(3).status(2, Status::Failed, 9).status(3, Status::Failed, 9);
     let check = disk_check(&scenario.view, request_id(3)).unwrap();
     let copies =
-        |owner| DataMarker::Copies(RepositoryId { app: "shop".to_owned(), owner: node(owner) });
+        |owner| DataMarker::Copies(RepositoryId { app: "shop".into(), owner: node(owner) });
 
     for (note, is_data) in [
         (copies(1), false),
@@ -385,7 +385,7 @@ fn disk_passes_its_check_only_with_copies_of_reachable_owners_and_without_guests
 fn copies_of_a_removed_owner_are_dispensable_only_after_a_move_to_a_reachable_member() {
     let scenario = FleetScenario::of(3).status(2, Status::Failed, 9).status(3, Status::Failed, 9);
     let check = disk_check(&scenario.view, request_id(3)).unwrap();
-    let notes = [DataMarker::Copies(RepositoryId { app: "shop".to_owned(), owner: node(9) })];
+    let notes = [DataMarker::Copies(RepositoryId { app: "shop".into(), owner: node(9) })];
     let generation = |epoch, owner, origin| Generation {
         epoch,
         owner: node(owner),
@@ -402,8 +402,7 @@ fn copies_of_a_removed_owner_are_dispensable_only_after_a_move_to_a_reachable_me
         (generation(2, 1, DataOrigin::Unrelated), true),
     ] {
         let mut apps = AppRecords::new();
-        let histories =
-            &mut Arc::make_mut(apps.entry("shop".to_owned()).or_default()).data.histories;
+        let histories = &mut Arc::make_mut(apps.entry("shop".into()).or_default()).data.histories;
         histories.entry("shop_db".into()).or_default().generations =
             [(first.id(), first.clone()), (next.id(), next)].into();
         let found = vec![FoundVolume { name: "shop_db".to_owned(), ..FoundVolume::default() }];

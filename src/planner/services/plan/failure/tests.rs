@@ -30,14 +30,14 @@ fn fails(view: &AppView) -> bool {
 fn add_db(view: &mut AppView, state: TaskState) {
     let services = view.revisions.get_mut("b").unwrap();
     let need = ServiceDependency {
-        service: "db".to_owned(),
+        service: "db".into(),
         condition: Condition::Started,
         is_required: true,
     };
     services.get_mut("web").unwrap().needs = vec![need];
-    services.insert("db".to_owned(), with_data("2"));
+    services.insert("db".into(), with_data("2"));
     view.tasks.retain(|task| task.service != "db");
-    view.tasks.push(TaskView { service: "db".to_owned(), ..task(1, "2", state) });
+    view.tasks.push(TaskView { service: "db".into(), ..task(1, "2", state) });
 }
 
 #[test]

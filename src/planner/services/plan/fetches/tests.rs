@@ -17,14 +17,14 @@ fn pending_update() -> AppView {
 }
 
 fn fetch(service: &str, member: u64) -> Step {
-    Step::Fetch { service: service.to_owned(), slot: 1, revision: "b".into(), node: node(member) }
+    Step::Fetch { service: service.into(), slot: 1, revision: "b".into(), node: node(member) }
 }
 
 fn report(view: &mut AppView, service: &str, state: FetchState) {
-    let fingerprint = view.service(service).unwrap().fingerprint.clone();
+    let fingerprint = view.service(&service.into()).unwrap().fingerprint.clone();
     view.fetches.retain(|fetch| fetch.service != service);
     view.fetches.push(FetchView {
-        service: service.to_owned(),
+        service: service.into(),
         slot: 1,
         node: node(1),
         fingerprint,
@@ -121,13 +121,13 @@ fn migration_stops_the_old_task_only_when_the_job_and_the_server_are_fetched() {
     view.tasks[0].holds.clone_from(&holds);
     let services = view.revisions.get_mut("b").unwrap();
     let need = ServiceDependency {
-        service: "job".to_owned(),
+        service: "job".into(),
         condition: Condition::Completed,
         is_required: true,
     };
     services.get_mut("web").unwrap().needs.push(need);
     services.insert(
-        "job".to_owned(),
+        "job".into(),
         ServiceTarget { job: Some(JobKind::Awaited), holds, ..target(1, "2") },
     );
     let trigger = JobTrigger {
@@ -136,7 +136,7 @@ fn migration_stops_the_old_task_only_when_the_job_and_the_server_are_fetched() {
         is_scheduled: false,
         follows_miss: false,
     };
-    view.job_triggers.insert("job".to_owned(), trigger);
+    view.job_triggers.insert("job".into(), trigger);
     assert_eq!(steps(&view), [fetch("job", 1), fetch("web", 1)]);
 
     report(&mut view, "job", FetchState::Done);
@@ -150,7 +150,7 @@ fn migration_stops_the_old_task_only_when_the_job_and_the_server_are_fetched() {
 fn takeover_starts_no_task_until_all_services_are_fetched() {
     let mut view =
         AppView { last_good: None, takeover: Some(node(1)), tasks: Vec::new(), ..pending_update() };
-    view.revisions.get_mut("b").unwrap().insert("db".to_owned(), target(1, "2"));
+    view.revisions.get_mut("b").unwrap().insert("db".into(), target(1, "2"));
     report(&mut view, "db", FetchState::Done);
     assert_eq!(steps(&view), [fetch("web", 1)]);
 

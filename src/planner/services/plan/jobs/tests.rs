@@ -75,19 +75,19 @@ impl World {
         self.clock += 1;
         let revision = Revision::from(format!("r{}", self.clock));
         let need = ServiceDependency {
-            service: "job".to_owned(),
+            service: "job".into(),
             condition: Condition::Completed,
             is_required: true,
         };
         let web = ServiceTarget { needs: vec![need], ..target(1, &revision) };
         let job = ServiceTarget { job: Some(JobKind::Awaited), ..target(1, &revision) };
-        let services = BTreeMap::from([("web".to_owned(), web), ("job".to_owned(), job)]);
+        let services = BTreeMap::from([("web".into(), web), ("job".into(), job)]);
         self.view.revisions.insert(revision.clone(), services);
         self.view.desired = Attempt::new(&revision, 1);
         self.view.stopped.clear();
         let at = Timestamp::from_millis(self.clock);
         self.view.job_triggers.insert(
-            "job".to_owned(),
+            "job".into(),
             JobTrigger { at, revision, is_scheduled: false, follows_miss: false },
         );
     }
@@ -107,7 +107,9 @@ impl World {
                 Step::Fetch { service, slot, node, .. } => {
                     self.view.assume_fetched(&service, slot, node);
                 }
-                Step::Start { service, revision, node, .. } => self.start(service, &revision, node),
+                Step::Start { service, revision, node, .. } => {
+                    self.start(service.to_string().into(), &revision, node)
+                }
                 Step::Drain { task, .. } | Step::Stop { task, .. } => {
                     let is_running = |other: &TaskView| {
                         other.id == task && other.service == "job" && other.is_alive()
@@ -141,7 +143,7 @@ impl World {
         self.tasks.iter().any(|task| task.service == "job" && run_of(&self.view, task).is_none())
     }
 
-    fn start(&mut self, service: String, revision: &Revision, node: NodeId) {
+    fn start(&mut self, service: ServiceName, revision: &Revision, node: NodeId) {
         self.clock += 1;
         if service == "job" {
             let trigger = self.view.job_runs.values().next().unwrap().trigger;
@@ -320,7 +322,7 @@ fn stopping_a_job_that_hangs_fails_its_deploy() {
     let mut world = World::accepted();
     world.deploy();
     world.settle();
-    world.view.stopped.insert("job".to_owned());
+    world.view.stopped.insert("job".into());
     for services in world.view.revisions.values_mut() {
         services.get_mut("job").unwrap().replicas = 0;
     }
@@ -337,10 +339,10 @@ fn service_that_ends_well_is_recorded_as_a_job() {
     let mut view = crate::services::plan::tests::update(target(0, "0"), once, vec![ended]);
     let at = Timestamp::from_millis(7);
     let of_good = JobTrigger { at, revision: "a".into(), is_scheduled: false, follows_miss: false };
-    view.job_triggers.insert("web".to_owned(), of_good);
+    view.job_triggers.insert("web".into(), of_good);
     let plan = crate::services::plan(&view, &members(1));
     assert!(plan.observed_jobs.contains("web"));
-    let run = plan.job_runs[&("web".to_owned(), 1)];
+    let run = plan.job_runs[&("web".into(), 1)];
     assert_eq!((run.state, run.trigger), (JobState::Succeeded, Some(at)));
 }
 

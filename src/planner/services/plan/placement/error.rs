@@ -5,7 +5,7 @@ use std::fmt;
 
 use raptor_model::display::format_bytes;
 use raptor_model::shell::quote_for_hint;
-use raptor_model::{DataKey, Name};
+use raptor_model::{DataKey, Name, ServiceName};
 
 /// The first placement condition that no member meets. Each message continues a sentence about the
 /// service.
@@ -96,14 +96,14 @@ pub enum PlacementError {
     #[error("waits until {leader} starts")]
     LeaderNotStarted {
         /// The service that provides the network.
-        leader: String,
+        leader: ServiceName,
     },
     /// The service uses the network of another service, which must first leave a stand-in because
     /// of their data.
     #[error("waits until {leader} has left the stand-in {member}")]
     LeaderOnStandIn {
         /// The service that provides the network.
-        leader: String,
+        leader: ServiceName,
         /// The stand-in on which `leader` runs.
         member: Name,
     },
@@ -113,7 +113,7 @@ pub enum PlacementError {
         /// The service's data, and the member that has it.
         data: DataPlace,
         /// The service that provides the network.
-        leader: String,
+        leader: ServiceName,
         /// The name of the member on which `leader` runs.
         leader_member: String,
         /// The move that brings `leader` to the data.

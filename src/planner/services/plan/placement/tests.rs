@@ -20,8 +20,7 @@ fn volume(name: &str) -> BTreeSet<DataKey> {
 }
 
 fn view(services: &[(&str, ServiceTarget)]) -> AppView {
-    let services =
-        services.iter().map(|(name, target)| ((*name).to_owned(), target.clone())).collect();
+    let services = services.iter().map(|(name, target)| ((*name).into(), target.clone())).collect();
     let revisions = BTreeMap::from([("a".into(), services)]);
     AppView { desired: "a".into(), last_good: Some("a".into()), revisions, ..AppView::default() }
 }
@@ -30,7 +29,7 @@ fn task(service: &str, slot: u32, node: NodeId) -> TaskView {
     TaskView {
         id: format!("{service}.{slot}"),
         node,
-        service: service.to_owned(),
+        service: service.into(),
         slot,
         fingerprint: "1".into(),
         state: TaskState::Ready { lasted: Duration::from_secs(600) },
@@ -143,7 +142,7 @@ fn successor_is_the_member_that_takes_over() {
     let mut members = members(3);
     let mut view = view(&[("web", target(1))]);
     view.tasks = vec![task("web", 1, node(1))];
-    let next = fallback_member(&view, &members, "web").unwrap();
+    let next = fallback_member(&view, &members, &"web".into()).unwrap();
     members.get_mut(&node(1)).unwrap().is_alive = false;
     view.tasks.clear();
     assert_eq!(starts(&plan(&view, &members)), [next]);
@@ -153,7 +152,7 @@ fn successor_is_the_member_that_takes_over() {
 fn service_moves_to_the_member_that_an_operator_names() {
     let mut view = view(&[("web", target(1))]);
     view.tasks = vec![task("web", 1, node(1))];
-    view.moves.insert("web".to_owned(), node(3));
+    view.moves.insert("web".into(), node(3));
     assert_eq!(starts(&plan(&view, &members(3))), [node(3)]);
     view.tasks.push(task("web", 1, node(3)));
     let drain = Step::Drain { task: "web.1".to_owned(), node: node(1) };
@@ -202,7 +201,7 @@ fn large(replicas: u32) -> ServiceTarget {
 
 /// Makes `web` the only service of a new revision.
 fn deploy(view: &mut AppView, web: ServiceTarget) {
-    view.revisions.insert("b".into(), BTreeMap::from([("web".to_owned(), web)]));
+    view.revisions.insert("b".into(), BTreeMap::from([("web".into(), web)]));
     view.desired = "b".into();
 }
 
@@ -213,7 +212,7 @@ fn memory_of_running_tasks_is_not_given_twice() {
     assert_eq!(starts(&plan(&shop, &members(2))), [node(2)]);
 
     let other = view(&[("web", large(2))]);
-    let apps = BTreeMap::from([("blog".to_owned(), other), ("shop".to_owned(), shop)]);
+    let apps = BTreeMap::from([("blog".into(), other), ("shop".into(), shop)]);
     let plans = plan_all(&apps, &members(3));
     assert_eq!(BTreeSet::from_iter(starts(&plans["blog"])), [node(2), node(3)].into());
     assert_eq!(
@@ -224,7 +223,8 @@ fn memory_of_running_tasks_is_not_given_twice() {
 
 #[test]
 fn apps_of_a_dead_member_do_not_all_go_to_the_same_one() {
-    let apps = (0..3).map(|number| (number.to_string(), view(&[("web", target(1))]))).collect();
+    let apps =
+        (0..3).map(|number| (number.to_string().into(), view(&[("web", target(1))]))).collect();
     let found: Vec<NodeId> = plan_all(&apps, &members(3)).values().flat_map(starts).collect();
     assert_eq!(distinct(&found), 3);
 }
@@ -254,7 +254,7 @@ fn deploy_without_capacity_for_all_replicas_fails() {
         view.tasks = vec![task("web", 1, node(1))];
         deploy(&mut view, ServiceTarget { fingerprint: fingerprint.into(), ..large(3) });
         let reason = "no member has the 4.7 GiB of free memory that it reserves".to_owned();
-        let failure = raptor_model::AttemptFailure::without_member("web", reason);
+        let failure = raptor_model::AttemptFailure::without_member(&"web".into(), reason);
         let steps = dry_run(view, &members(2));
         assert!(
             steps.contains(&Step::Fail { attempt: "b".into(), task: None, failure }),
@@ -284,7 +284,7 @@ fn member_lacks_an_image_only_if_it_could_otherwise_run_the_service() {
     let lacking = |built: &[&str]| {
         let mut web = target(1);
         web.placement.architectures = built.iter().map(|name| (*name).to_owned()).collect();
-        members_without_image(&view(&[("web", web)]), &members, "web")
+        members_without_image(&view(&[("web", web)]), &members, &"web".into())
     };
 
     assert_eq!(lacking(&["amd64"]), [&members[&node(1)]]);
@@ -294,7 +294,7 @@ fn member_lacks_an_image_only_if_it_could_otherwise_run_the_service() {
 #[test]
 fn dry_run_goes_on_after_a_service_that_must_complete() {
     let needs = vec![ServiceDependency {
-        service: "migrate".to_owned(),
+        service: "migrate".into(),
         condition: Condition::Completed,
         is_required: true,
     }];
@@ -302,7 +302,7 @@ fn dry_run_goes_on_after_a_service_that_must_complete() {
     let mut view = view(&[("migrate", job), ("web", ServiceTarget { needs, ..target(1) })]);
     let at = Timestamp::from_millis(1);
     let trigger = JobTrigger { at, revision: "a".into(), is_scheduled: false, follows_miss: false };
-    view.job_triggers.insert("migrate".to_owned(), trigger);
+    view.job_triggers.insert("migrate".into(), trigger);
     view.last_good = None;
     assert_eq!(dry_run(view, &members(1)).len(), 3);
 }
@@ -399,11 +399,11 @@ fn replicas_that_an_operator_has_moved_stay_together() {
 fn view_with_split_data(added: &str) -> AppView {
     let binds = &volume("db") | &volume(added);
     let mut view = view(&[("db", ServiceTarget { binds, is_stop_first: true, ..target(1) })]);
-    view.name = "shop".to_owned();
+    view.name = "shop".into();
     view.volumes = BTreeMap::from([("db".into(), node(2)), (added.into(), node(1))]);
 
     let old = ServiceTarget { binds: volume("db"), fingerprint: "0".into(), ..target(1) };
-    view.revisions.insert("old".into(), BTreeMap::from([("db".to_owned(), old)]));
+    view.revisions.insert("old".into(), BTreeMap::from([("db".into(), old)]));
     view
 }
 
@@ -437,9 +437,9 @@ fn deploy_with_split_data_fails_and_names_the_member_of_the_added_volume() {
 
 #[test]
 fn service_does_not_follow_a_network_away_from_its_data() {
-    let db = ServiceTarget { binds: volume("db"), network_of: Some("vpn".to_owned()), ..target(1) };
+    let db = ServiceTarget { binds: volume("db"), network_of: Some("vpn".into()), ..target(1) };
     let mut view = view(&[("db", db), ("vpn", target(1))]);
-    view.name = "shop".to_owned();
+    view.name = "shop".into();
     view.volumes.insert("db".into(), node(1));
     view.tasks = vec![task("vpn", 1, node(2))];
 
@@ -506,10 +506,10 @@ fn stand_in_starts_a_container_only_after_it_has_found_no_volume_in_the_image() 
             view(&[("web", ServiceTarget { needs_docker: true, is_global, ..target(2) })]);
         view.tasks.push(task("web", 1, node(2)));
         let fetch =
-            Step::Fetch { service: "web".to_owned(), slot: 2, revision: "a".into(), node: node(1) };
+            Step::Fetch { service: "web".into(), slot: 2, revision: "a".into(), node: node(1) };
         assert_eq!(plan(&view, &members).steps, [fetch]);
 
-        view.assume_fetched("web", 2, node(1));
+        view.assume_fetched(&"web".into(), 2, node(1));
         assert_eq!(starts(&plan(&view, &members)), [node(1)]);
 
         view.fetches[0].unnamed_volume_paths.insert("/data".to_owned());
@@ -521,7 +521,7 @@ fn stand_in_starts_a_container_only_after_it_has_found_no_volume_in_the_image() 
 #[test]
 fn service_leaves_a_stand_in_when_a_service_with_data_joins_its_network() {
     let database =
-        ServiceTarget { binds: volume("db"), network_of: Some("vpn".to_owned()), ..target(1) };
+        ServiceTarget { binds: volume("db"), network_of: Some("vpn".into()), ..target(1) };
     let mut view = view(&[("db", database), ("vpn", target(1))]);
     view.tasks.push(task("vpn", 1, node(1)));
 
@@ -535,13 +535,13 @@ fn deploy_that_adds_data_fails_before_it_stops_the_task_on_the_only_open_stand_i
     members.get_mut(&node(2)).unwrap().is_drained = true;
     let with_data =
         ServiceTarget { has_data: true, is_stop_first: true, fingerprint: "2".into(), ..target(1) };
-    let sidecar = ServiceTarget { network_of: Some("web".to_owned()), ..with_data.clone() };
+    let sidecar = ServiceTarget { network_of: Some("web".into()), ..with_data.clone() };
 
     for (name, changed) in [("web", with_data), ("db", sidecar)] {
         let mut view = view(&[("web", target(1))]);
         view.tasks.push(task("web", 1, node(1)));
         let mut services = view.revisions[view.target_revision()].clone();
-        services.insert(name.to_owned(), changed);
+        services.insert(name.into(), changed);
         view.revisions.insert("b".into(), services);
         view.desired = "b".into();
 
@@ -560,7 +560,7 @@ fn drain_stops_only_as_many_tasks_as_the_other_members_have_capacity_for() {
     let large =
         ServiceTarget { reserved_memory_bytes: 5_000_000_000, is_stop_first: true, ..target(1) };
     let app = |name: &str| AppView {
-        name: name.to_owned(),
+        name: name.into(),
         tasks: vec![task("one", 1, node(1)), task("two", 1, node(1))],
         ..view(&[("one", large.clone()), ("two", large.clone())])
     };
@@ -584,9 +584,9 @@ fn replica_that_has_stopped_for_a_drain_gets_the_remaining_capacity() {
 #[test]
 fn drain_leaves_a_service_beside_the_data_of_its_sidecar() {
     let database =
-        ServiceTarget { binds: volume("db"), network_of: Some("vpn".to_owned()), ..target(1) };
+        ServiceTarget { binds: volume("db"), network_of: Some("vpn".into()), ..target(1) };
     let view = AppView {
-        name: "shop".to_owned(),
+        name: "shop".into(),
         tasks: vec![task("db", 1, node(1)), task("vpn", 1, node(1))],
         volumes: [("db".into(), node(1))].into(),
         ..view(&[("db", database), ("vpn", target(1))])
@@ -605,9 +605,9 @@ fn drain_names_the_services_that_cannot_move_and_stops_none_of_them() {
         ("free", target(1)),
         ("large", large),
         ("pinned", pinned),
-        ("sidecar", ServiceTarget { network_of: Some("pinned".to_owned()), ..target(1) }),
+        ("sidecar", ServiceTarget { network_of: Some("pinned".into()), ..target(1) }),
     ]);
-    view.name = "shop".to_owned();
+    view.name = "shop".into();
     view.tasks = ["free", "large", "pinned", "sidecar"].map(|name| task(name, 1, node(1))).into();
     view.tasks.push(task("large", 2, node(2)));
 

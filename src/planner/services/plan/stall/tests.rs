@@ -63,20 +63,20 @@ fn with_data(fingerprint: &str) -> ServiceTarget {
 /// Returns an update in which `web` has stopped, and waits for the running job `migrate`.
 fn migration() -> AppView {
     let mut web = with_data("2");
-    let service = "migrate".to_owned();
+    let service = "migrate".into();
     web.needs =
         vec![ServiceDependency { service, condition: Condition::Completed, is_required: true }];
     let job = ServiceTarget { job: Some(JobKind::Awaited), ..with_data("2") };
-    let run = TaskView { service: "migrate".to_owned(), holds: job.holds.clone(), ..ready(1, "2") };
+    let run = TaskView { service: "migrate".into(), holds: job.holds.clone(), ..ready(1, "2") };
 
     let mut view = update(with_data("1"), web, vec![run]);
-    view.name = "shop".to_owned();
-    view.revisions.get_mut("b").unwrap().insert("migrate".to_owned(), job);
+    view.name = "shop".into();
+    view.revisions.get_mut("b").unwrap().insert("migrate".into(), job);
     let at = Timestamp::from_millis(1);
     let trigger = JobTrigger { at, revision: "b".into(), is_scheduled: false, follows_miss: false };
-    view.job_triggers.insert("migrate".to_owned(), trigger);
+    view.job_triggers.insert("migrate".into(), trigger);
     let run = JobRun { trigger: Some(at), node: node(1), state: JobState::Running };
-    view.job_runs.insert(("migrate".to_owned(), 1), run);
+    view.job_runs.insert(("migrate".into(), 1), run);
     view
 }
 

@@ -21,7 +21,7 @@ fn snapshot_of_the_move() -> Snapshot {
 
 #[test]
 fn moved_volume_needs_a_copy_on_a_member_that_stays() {
-    let apps: AppRecords = [("shop".to_owned(), moved().into())].into();
+    let apps: AppRecords = [("shop".into(), moved().into())].into();
     let leaving = BTreeSet::from([node(1)]);
     let holders = BTreeSet::from([1, 2, 3].map(node));
     let missing = |repository: RepositoryReport| {
@@ -61,8 +61,8 @@ fn status_warns_until_another_host_has_the_moved_data() {
                 MemberWithCopyReport { name: &names[1], report: None, unreachable_since: None },
             ),
         ]);
-        let (mut statuses, _) = assess_replication(("shop", &moved()), &members, at(5));
-        assess_protection("shop", &moved(), &members, &HostGroups::default(), &mut statuses)
+        let (mut statuses, _) = assess_replication((&"shop".into(), &moved()), &members, at(5));
+        assess_protection(&"shop".into(), &moved(), &members, &HostGroups::default(), &mut statuses)
     };
 
     assert!(warnings(Vec::new())[0].to_string().contains("no other host has"));
@@ -77,7 +77,7 @@ fn named_snapshot_that_only_the_new_owner_has_is_unprotected() {
         repository(1, 2, vec![named("once"), named("twice"), snapshot(2, 0)]),
         repository(1, 3, vec![named("twice")]),
     ];
-    let volumes = volumes_of("shop", &moved());
+    let volumes = volumes_of(&"shop".into(), &moved());
 
     let found = unprotected_snapshots(&volumes[0], &repositories, &HostGroups::default());
 
@@ -86,7 +86,7 @@ fn named_snapshot_that_only_the_new_owner_has_is_unprotected() {
 
 #[test]
 fn kept_volume_differs_from_the_files_of_its_former_owner() {
-    let apps: AppRecords = [("shop".to_owned(), moved().into())].into();
+    let apps: AppRecords = [("shop".into(), moved().into())].into();
 
     let found = [1, 2, 3].map(|number| classify_unused_volume(&apps, "shop_db", node(number)));
 

@@ -37,7 +37,7 @@ fn project(has_moved: bool) -> AppRecords {
     if has_moved {
         add("./a", 2, 2);
     }
-    [("shop".to_owned(), record.with_volume_histories(data).into())].into()
+    [("shop".into(), record.with_volume_histories(data).into())].into()
 }
 
 fn copy_by(author: u64, minute: u32, epoch: u64) -> RepositoryReport {

@@ -18,7 +18,7 @@ fn upload(
 ) -> Result<(), UploadError> {
     let member = member(sender, Role::Worker);
     let worker = Worker { member, grant: Grant::default(), is_local: false };
-    WorkerUpload { worker: &worker, holder: node(holder), app: "shop", record }
+    WorkerUpload { worker: &worker, holder: node(holder), app: &"shop".into(), record }
         .check_snapshot(snapshot)
 }
 
@@ -90,7 +90,8 @@ fn worker_sets_only_a_few_snapshots_aside() {
     let record = recovered(&[(1, 1, 2)]);
     let worker =
         Worker { member: member(1, Role::Worker), grant: Grant::default(), is_local: false };
-    let upload = WorkerUpload { worker: &worker, holder: node(2), app: "shop", record: &record };
+    let upload =
+        WorkerUpload { worker: &worker, holder: node(2), app: &"shop".into(), record: &record };
 
     for (kind, prefix) in
         [(SnapshotKind::Fork, "fork"), (SnapshotKind::BeforeRestore, "before-restore")]
