@@ -354,7 +354,7 @@ pub(crate) fn find_member<'a>(
 
 /// Formats a project directory as `shop.project (./data)`, and any other volume as its name.
 fn name_with_paths(name: &str, keys: &BTreeSet<DataKey>) -> String {
-    if keys.iter().any(|key| key.is_project_path()) {
+    if keys.iter().any(DataKey::is_project_path) {
         return format!("{name} ({})", abridged_list(keys, LISTED_NAMES_MAX));
     }
     name.to_owned()

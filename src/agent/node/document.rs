@@ -372,7 +372,7 @@ impl Core {
 
     pub(crate) fn dated_ahead_problem(&self) -> Option<Problem> {
         let other = self.name_of(self.writes.clock_ahead_of?);
-        Some(MemberCondition::ChangesDatedAhead { other: &other.to_string() }.on(&self.own_name()))
+        Some(MemberCondition::ChangesDatedAhead { other: &other }.on(&self.own_name()))
     }
 
     /// Corrects the timestamps of the changes that were written while this machine's clock was

@@ -327,7 +327,7 @@ impl Coordinator {
             };
             let link = Arc::clone(&self.link);
             let order = async move {
-                drop(timeout(MEMBER_RESPONSE_TIMEOUT, link.order(node, request)).await)
+                drop(timeout(MEMBER_RESPONSE_TIMEOUT, link.order(node, request)).await);
             };
             member.stray_stop = Some(term.futures.spawn(order.boxed()));
         }

@@ -351,7 +351,7 @@ impl Requests {
         let pull = async move {
             match link.pull(node).await {
                 Ok(()) => {
-                    drop(events.send(TermEvent::Member(node, MemberEvent::Pulled(stamp))).await)
+                    drop(events.send(TermEvent::Member(node, MemberEvent::Pulled(stamp))).await);
                 }
                 Err(error) => tracing::debug!(%error, "the document of a member cannot be pulled"),
             }

@@ -364,7 +364,7 @@ impl<'a> SnapshotPlan<'a> {
             match self.take(agent, holder).await {
                 Ok(round) => return Ok((holder, round)),
                 Err(error) => {
-                    tracing::warn!(app = self.app.as_str(), %error, "a snapshot has failed")
+                    tracing::warn!(app = self.app.as_str(), %error, "a snapshot has failed");
                 }
             }
         }

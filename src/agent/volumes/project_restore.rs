@@ -25,7 +25,7 @@ const PATH_LENGTH_MAX: usize = 100;
 
 /// Returns whether `volume` is a project directory, whose keys are relative paths.
 fn has_paths(volume: &VolumeRestore) -> bool {
-    volume.keys.iter().any(|key| key.is_project_path())
+    volume.keys.iter().any(DataKey::is_project_path)
 }
 
 /// Returns `request` with a distinct volume name for each part of a project directory, so that the

@@ -396,7 +396,7 @@ async fn replace(
     for (volume, selection) in request.volumes.iter().zip(selections) {
         // A recovery leaves a volume alone that another app uses here.
         let is_shared = request.mode == RestoreMode::BecomeOwner && !uses_of(volume).is_empty();
-        if !is_shared || volume.keys.iter().all(|key| key.is_project_path()) {
+        if !is_shared || volume.keys.iter().all(DataKey::is_project_path) {
             let mut new = staging_volume_name(volume);
             if let Some(reason) = unsaved.get(&volume.name) {
                 new = restage_permanently(&own, volume).await?;

@@ -210,7 +210,7 @@ struct Checker<'a> {
     passed: BTreeSet<Check>,
 }
 
-impl<'a> Checker<'a> {
+impl Checker<'_> {
     /// Adds a finding about `machine`, or about the cluster if that is `None`.
     fn report(
         &mut self,

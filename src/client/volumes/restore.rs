@@ -285,7 +285,7 @@ impl RestoreOptions {
         let owner_in = |app: &AppName| apps.get(app)?.owners.get(self.volume.as_str()).copied();
         let users = uses_of_volume(apps, &self.volume);
         let mut owners: BTreeSet<NodeId> = if users.is_empty() {
-            apps.keys().filter_map(|app| owner_in(app)).collect()
+            apps.keys().filter_map(owner_in).collect()
         } else {
             users.iter().filter_map(|user| owner_in(&user.app)).collect()
         };

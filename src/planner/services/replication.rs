@@ -19,7 +19,7 @@ use std::time::Duration;
 use raptor_model::service::{MountSource, Replicas};
 use raptor_model::snapshot::{RepositoryReport, Snapshot, SnapshotPolicy};
 use raptor_model::volume_history::{Generation, VolumeHistory};
-use raptor_model::{AppName, AppRecord, AppRecords, AppSpec, NodeId, ServiceName};
+use raptor_model::{AppName, AppRecord, AppRecords, AppSpec, DataKey, NodeId, ServiceName};
 
 use crate::services::volumes::{AppVolume, histories_of, project_volume_name, volumes_of};
 
@@ -315,7 +315,7 @@ pub fn latest_copy<'a>(
         snapshot.kind.is_of_live_data()
             && snapshot.volumes.get(&volume.name).is_some_and(|taken| taken.epoch >= first_epoch)
     };
-    let is_project = volume.ownership_keys.iter().any(|key| key.is_project_path());
+    let is_project = volume.ownership_keys.iter().any(DataKey::is_project_path);
 
     // `max_by_key` returns the last of equal elements, which is the newest snapshot of a
     // repository.

@@ -57,11 +57,11 @@ async fn service_appears_in_the_view_and_in_dns_exactly_when_it_is_on_disk() {
     let (reply, _response) = tokio::sync::oneshot::channel();
     agent.core.handle_command(Command::Write(WriteRequest { note: String::new(), changes }, reply));
     assert!(agent.context.cluster().apps().is_empty());
-    assert!(!agent.core.has_dns_name(&"shop".into(), &"web".into()));
+    assert!(!agent.core.has_dns_name("shop", "web"));
 
     agent.core.handle_storage_result(agent.sources.stored.recv().await.unwrap());
     assert!(agent.context.cluster().apps().contains_key("shop"));
-    assert!(agent.core.has_dns_name(&"shop".into(), &"web".into()));
+    assert!(agent.core.has_dns_name("shop", "web"));
 }
 
 #[tokio::test]

@@ -102,13 +102,13 @@ pub(super) fn plan_deploy(
     let is_ready = facts.status.as_ref().is_some_and(|status| {
         status.state == AppState::Ready && status.revision == summary.revision
     });
-    let mut scaled = record.into_iter().flat_map(|record| record.scale.keys());
+    let mut scaled_services = record.into_iter().flat_map(|record| record.scale.keys());
     let is_repetition = is_ready
         && uploads.secrets.is_empty()
         && uploads.files.is_empty()
         && sealed.jobs.is_empty()
         && ports.consents.is_empty()
-        && !scaled.any(|service| resets_scale(&sealed.spec, service));
+        && !scaled_services.any(|service| resets_scale(&sealed.spec, service));
 
     let questions = find_questions(project, facts, &sealed, &ports);
     let steps_request = sealed.steps_request();

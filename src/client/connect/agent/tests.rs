@@ -26,7 +26,7 @@ fn status(genesis: &Genesis, document: &Value) -> Value {
 }
 
 fn serve(socket: &Path, genesis: &Genesis) {
-    serve_with(socket, genesis, json!({}).into());
+    serve_with(socket, genesis, json!({}));
 }
 
 fn serve_with(socket: &Path, genesis: &Genesis, document: Value) -> tokio::task::JoinHandle<()> {
@@ -205,8 +205,7 @@ fn new_computer_remembers_the_cluster_that_the_user_connects_to() {
     let home = tempfile::tempdir().unwrap();
     let session = Session { connect: Some("root@a".parse().unwrap()), ..Session::new(home.path()) };
     let named = session.connect.clone().unwrap();
-    let status =
-        |name: &str| serde_json::from_value(status(&genesis(name), &json!({}).into())).unwrap();
+    let status = |name: &str| serde_json::from_value(status(&genesis(name), &json!({}))).unwrap();
     let mut contexts = Contexts::default();
     assert!(learn(&session, &mut contexts, &status("default"), &named));
     assert_eq!(contexts.current, Some("default".parse().unwrap()));
@@ -224,10 +223,10 @@ async fn member_that_is_cut_off_is_not_used_if_another_is_reachable() {
     let mut contexts = Contexts::default();
     let member = |number: u64, alive: u64| {
         let socket = home.path().join(format!("{number}.sock"));
-        let mut status = status(&genesis, &json!({}).into());
+        let mut status = status(&genesis, &json!({}));
         status["node"] = json!(key(number).node_id());
         status["members"] = json!({"all": 3, "alive": alive, "failed": 3 - alive});
-        serve_status(&socket, status, json!({}).into());
+        serve_status(&socket, status, json!({}));
         unix(&socket)
     };
     let cut_off = member(1, 1);

@@ -123,11 +123,7 @@ impl MachineEvidence {
         // failed.
         let reported = self.agent.iter().flat_map(|agent| &agent.details);
         let reported = reported.filter(|problem| problem.kind != ProblemKind::Member);
-        if !self
-            .target
-            .member
-            .as_ref()
-            .is_some_and(|member| !member.role.may(Purpose::AdviseOperator))
+        if self.target.member.as_ref().is_none_or(|member| member.role.may(Purpose::AdviseOperator))
         {
             // `raptor status` may have put a headline in front of the message.
             let is_shared = |problem: &Problem| {

@@ -19,7 +19,7 @@ const CLOCK_PROBLEM_S: u64 = 60;
 /// The free space in KiB below which a disk counts as full.
 const MIN_FREE_KIB: u64 = 32 * 1024;
 
-impl<'a> Checker<'a> {
+impl Checker<'_> {
     /// Checks that this host can log in to the machine.
     pub(super) fn check_ssh(&mut self, machine: &MachineEvidence) {
         let name = machine.name();
@@ -38,7 +38,7 @@ impl<'a> Checker<'a> {
         let record = format!("{raptor} doctor {name} --record-host-keys");
         let moved = machine.new_destination().map(|destination| {
             (
-                destination.host.to_string(),
+                destination.host.clone(),
                 format!("{raptor} slave {}", quote_for_hint(destination.to_string())),
             )
         });
@@ -170,7 +170,7 @@ impl<'a> Checker<'a> {
         } else if let Some(reason) = machine.unsupported_engine() {
             let condition = HostCondition::EngineUnsupported {
                 cause: &reason.to_string(),
-                advice: &reason.hint(),
+                advice: reason.hint(),
             };
             self.report(Check::Docker, Some(machine), condition);
         } else if !output.is_empty() {

@@ -140,8 +140,12 @@ pub(super) fn deploy(
     let mut pruning =
         record.map_or_default(|record| revision_pruning_changes(app, record, revision));
     pruning.extend(unused_secret_changes(spec, record, context));
-    let note = format!("deploy {app} {revision}");
-    Ok(CommandWrites { pruning, note, changes, attempt: Some(attempt) })
+    Ok(CommandWrites {
+        pruning,
+        note: format!("deploy {app} {revision}"),
+        changes,
+        attempt: Some(attempt),
+    })
 }
 
 fn check_revision(

@@ -130,7 +130,7 @@ impl<'a> FetchGate<'a> {
                     let reason =
                         format!("{member} cannot prepare the new task of {service}: {reason}");
                     if failure.is_none() && self.fails_deploy(awaited.blocked) {
-                        failure = Some(AttemptFailure::new(&awaited.blocked, reason.clone()));
+                        failure = Some(AttemptFailure::new(awaited.blocked, reason.clone()));
                     }
                     reason
                 }

@@ -108,7 +108,7 @@ impl World {
                     self.view.assume_fetched(&service, slot, node);
                 }
                 Step::Start { service, revision, node, .. } => {
-                    self.start(service.to_string().into(), &revision, node)
+                    self.start(service, &revision, node);
                 }
                 Step::Drain { task, .. } | Step::Stop { task, .. } => {
                     let is_running = |other: &TaskView| {
