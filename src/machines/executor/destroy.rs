@@ -1,6 +1,6 @@
 //! Removes the machines of a command's plan.
 //!
-//! The command records an [order](order), and the members evict and destroy. The command acts
+//! The command records an order, and the members evict and destroy. The command acts
 //! itself only where no member can: it uninstalls raptor, destroys the machines whose driver only
 //! this host has, and removes the member that it is connected to.
 //!
@@ -458,7 +458,7 @@ impl MachineExecutor {
         } else if is_uninstalled {
             self.remove_member(&job, &options, client.as_ref(), &mut notes).await
         } else {
-            self.destroy_machine(&job, options.cluster, client.as_ref()).await
+            self.destroy_machine(&job, &options, client.as_ref()).await
         };
 
         let result = match result {
@@ -593,7 +593,7 @@ impl MachineExecutor {
         if job.evict.is_some() {
             self.progress().stage(job.name.as_str(), EVICTING_STAGE);
         }
-        order.release_and_watch(self, *position, || self.report_destroying(job)).await
+        order.release_and_watch(self, *position, may_be_gone, || self.report_destroying(job)).await
     }
 
     fn report_destroying(&self, job: &DestroyJob) {
@@ -682,7 +682,7 @@ impl MachineExecutor {
     async fn destroy_machine(
         &self,
         job: &DestroyJob,
-        cluster: ClusterId,
+        options: &DestroyOptions,
         client: Option<&ApiClient>,
     ) -> Result<String> {
         let name = job.name.as_str();
@@ -697,7 +697,9 @@ impl MachineExecutor {
             return Err(wrong_home_error(home));
         }
 
-        let remainder = self.remove_from_cluster(job, client, job.destroy.is_some()).await?;
+        // If no data is to be kept, a cluster that has disappeared need not agree.
+        let may_be_gone = job.destroy.is_some() && !options.keeps_new_owners;
+        let remainder = self.remove_from_cluster(job, client, may_be_gone).await?;
         let Some((request_id, compute_type)) = &job.destroy else { return Ok(summary) };
         let Remainder::Machine { failure } = remainder else {
             close_ports(job).await;
@@ -705,7 +707,10 @@ impl MachineExecutor {
         };
 
         self.report_destroying(job);
-        match self.destroy_from_here(job, *request_id, compute_type, cluster, failure).await? {
+        match self
+            .destroy_from_here(job, *request_id, compute_type, options.cluster, failure)
+            .await?
+        {
             DestroyResult::Destroyed => close_ports(job).await,
             DestroyResult::NotFound => {
                 if let Some(MachineAccess::Local { home }) =

@@ -34,7 +34,7 @@ const ROUTINE_ADDITIONS: [&str; 2] =
 
 /// Patterns of the paths at which deleting a value is routine.
 const ROUTINE_REMOVALS: [&str; 3] =
-    ["apps * revisions|deploys *", "secrets * values *", "tickets|machines|ssh_keys *"];
+    ["apps * revisions|deploys *", "secrets * values *", "tickets|machines|removals|ssh_keys *"];
 
 /// A write or deletion of one value that no later change has replaced, with its author.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -82,7 +82,8 @@ impl PlacedOrder {
     }
 
     /// Lets the members begin the removal at `position`, and waits until they have done what they
-    /// can. `on_evicted` is called once when only the machine is left.
+    /// can. `on_evicted` is called once when only the machine is left. With `may_be_gone`, the loss
+    /// of the connected member leaves the machine to the command, even before the eviction.
     ///
     /// # Errors
     ///
@@ -91,6 +92,7 @@ impl PlacedOrder {
         &self,
         executor: &MachineExecutor,
         position: usize,
+        may_be_gone: bool,
         on_evicted: impl FnOnce(),
     ) -> Result<Remainder> {
         const HINT: &str = "run the command again, so that another member finishes the removal; \
@@ -98,15 +100,27 @@ impl PlacedOrder {
         let failed = |error: anyhow::Error, step| error.context(step).with_hint(HINT);
 
         let release = ChangeRemovalOrder { order: self.id, change: OrderChange::Release(position) };
-        self.client.call(&release).await.map_err(|error| failed(error.into(), "evict it"))?;
+        match self.client.call(&release).await {
+            Ok(()) => {}
+            Err(error) if error.is_agent_gone() && may_be_gone => {
+                return Ok(Remainder::Machine { failure: None });
+            }
+            Err(error) => return Err(failed(error.into(), "evict it")),
+        }
 
         let request = GetRemovalProgress(RemovalKey { order: self.id, position });
         let mut on_evicted = Some(on_evicted);
         let started = Instant::now();
         for delay in POLL_DELAY.delays() {
             let step = if on_evicted.is_some() { "evict it" } else { "destroy it" };
-            let progress = self.client.call(&request).await;
-            match progress.map_err(|error| failed(error.into(), step))? {
+            let progress = match self.client.call(&request).await {
+                Ok(progress) => progress,
+                Err(error) if error.is_agent_gone() && (may_be_gone || on_evicted.is_none()) => {
+                    RemovalProgress::LeftToCommand { failure: None }
+                }
+                Err(error) => return Err(failed(error.into(), step)),
+            };
+            match progress {
                 RemovalProgress::Done => return Ok(Remainder::Nothing),
                 RemovalProgress::LeftToCommand { failure } => {
                     return Ok(Remainder::Machine { failure });
