@@ -9,12 +9,11 @@ use raptor_model::snapshot::VolumeProtectionStatus;
 use raptor_model::{AppName, AppRecord, FieldChange, NodeId, Problem, Purpose, Status, Timestamp};
 use raptor_planner::app_fields::OwnershipFields;
 use raptor_planner::services::AppView;
+use raptor_planner::services::failover::may_fail_over;
 use raptor_planner::services::forks::leftovers;
 use raptor_planner::services::history_changes::HistoryChangeBuilder;
 use raptor_planner::services::plan::{MemberViews, choose_grantors, choose_standbys};
-use raptor_planner::services::replication::{
-    self, MemberWithCopyReport, may_fail_over, volume_groups,
-};
+use raptor_planner::services::replication::{self, MemberWithCopyReport, volume_groups};
 
 use crate::scheduler::app_status::KnownReports;
 use crate::scheduler::membership::{ClusterMember, Membership};

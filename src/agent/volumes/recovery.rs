@@ -20,9 +20,10 @@ use raptor_model::{
     NewEvent, Purpose, Status,
 };
 use raptor_planner::services::deploy::change_to_record_leftover_data;
+use raptor_planner::services::failover::tenure;
 use raptor_planner::services::history_changes::HistoryChangeBuilder;
 use raptor_planner::services::replication::{
-    RecoveryPlan, plan_recovery, plan_recovery_in_place, reattribute_repositories, tenure,
+    RecoveryPlan, plan_recovery, plan_recovery_in_place, reattribute_repositories,
 };
 use raptor_planner::services::restore::{RestoreMode, RestoreSnapshots, VolumeRestore};
 use raptor_planner::services::volumes::{AppVolume, app_volumes};

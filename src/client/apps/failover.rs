@@ -1,7 +1,7 @@
 //! Rejects `failover` in a cluster that has no witness for it.
 
 use raptor_model::AppSpec;
-use raptor_planner::services::replication::configured_failover_ms;
+use raptor_planner::services::failover::configured_failover_ms;
 use raptor_planner::workers::Grant;
 
 use crate::apps::exposure::MemberNetworks;

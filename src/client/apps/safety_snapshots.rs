@@ -12,10 +12,10 @@ use raptor_model::{
 };
 use raptor_planner::services::deploy::running_spec;
 use raptor_planner::services::desired::job_kind;
+use raptor_planner::services::failover::{configured_failover_ms, effective_failover_ms};
 use raptor_planner::services::plan::JobKind;
 use raptor_planner::services::replication::{
-    VolumeGroup, configured_failover_ms, copy_exclusions_by_name, effective_failover_ms,
-    protecting_standbys, volume_groups,
+    VolumeGroup, copy_exclusions_by_name, protecting_standbys, volume_groups,
 };
 use raptor_planner::services::{ChangeKind, ServiceChange, changes};
 use raptor_sys::wait::announce_if_slow;

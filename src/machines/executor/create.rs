@@ -36,7 +36,7 @@ use crate::executor::batch::{
     BatchContext, InFlightGuard, JoinMode, record_change, write_document_changes, write_joined,
 };
 use crate::executor::batching_client::with_batching;
-use crate::executor::destroy::{DestroyResult, destroy_instance};
+use crate::executor::destroy::instance::{DestroyResult, destroy_instance};
 use crate::executor::existing_host::Membership;
 use crate::executor::failed_requests::{LOG_TIMEOUT, last_lines};
 use crate::executor::pending_cluster::PendingCluster;

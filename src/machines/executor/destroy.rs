@@ -7,6 +7,8 @@
 //! A machine that a user added is never destroyed. raptor is uninstalled from it instead, through
 //! SSH or through its agent. If raptor stays installed, the outcome says so.
 
+pub mod instance;
+mod job;
 mod order;
 pub mod uninstall;
 
@@ -17,31 +19,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use raptor_api::request::ListVolumes;
 use raptor_api::snapshots::RejectData;
-use raptor_api::{AgentError, ApiClient, ClientError, VolumeReport, WriteRequest};
+use raptor_api::{AgentError, ApiClient, ClientError, WriteRequest};
 use raptor_gateway::client::GatewayClient;
-use raptor_model::data_marker::DataMarker;
 use raptor_model::gateway::{GatewayTls, RoutingTablePart};
-use raptor_model::pool::POOL_COMPUTE_TYPE;
-use raptor_model::removal_order::{OrderId, OrderedRemoval};
+use raptor_model::removal_order::OrderId;
 use raptor_model::snapshot::RepositoryId;
 use raptor_model::{
-    ClusterId, FieldChange, MachineAccess, MachineRecord, MachineRecords, Name, NodeId, Plan,
-    PlanAction, RequestId, Role, Status, Timestamp, Tombstone,
+    ClusterId, FieldChange, MachineAccess, MachineRecords, NodeId, Plan, RequestId, Status,
 };
 use raptor_planner::fields;
 use raptor_planner::machines::GuestKind;
-use raptor_planner::machines::fleet::orders::ORDERED_REASON;
-use raptor_planner::services::evacuation::{DiskCheck, OriginalVolumes};
 use raptor_sys::clock::wall_clock;
-use tokio::sync::{OnceCell, Semaphore};
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use crate::compute::{ComputeError, Driver};
 use crate::config::Home;
-use crate::executor::batch::job::{INTERRUPTED, MachineFailure, MachineOutcome};
+use crate::executor::batch::job::{INTERRUPTED, MachineOutcome};
 use crate::executor::batch::tombstone_changes;
+use crate::executor::destroy::instance::{DestroyResult, destroy_instance};
+use crate::executor::destroy::job::{DestroyJob, destroy_jobs};
 use crate::executor::destroy::order::{MemberKept, PlacedOrder, Remainder};
 use crate::executor::destroy::uninstall::{
     UninstallError, uninstall_from_this_host, uninstall_through_agent,
@@ -54,21 +51,6 @@ const EVICTING_STAGE: &str = "removing its key from the cluster";
 /// kept.
 const KEPT_DATA_NOTE: &str = "any volumes, recovery keys and last copies of snapshots stay there; look in \
                            /var/lib/raptor and at `docker volume ls`";
-
-/// All steps of a plan that concern the removal of one machine.
-#[derive(Clone)]
-struct DestroyJob {
-    name: Name,
-    /// The member to evict, if the machine is one.
-    evict: Option<NodeId>,
-    /// The request id and the compute type of the machine, if a driver must destroy it.
-    destroy: Option<(RequestId, String)>,
-    record: Option<Box<MachineRecord>>,
-    /// The records to remove from the document for a machine that a user added.
-    forget: Vec<RequestId>,
-    /// The order that names the machine, and its position there. `None` if no member acts for it.
-    order: Option<(PlacedOrder, usize)>,
-}
 
 /// The input of [`MachineExecutor::destroy_all`].
 #[expect(clippy::struct_excessive_bools, reason = "each is one independent condition")]
@@ -101,79 +83,6 @@ pub struct DestroyContext<'a> {
     pub redundant_repositories: BTreeMap<NodeId, BTreeSet<RepositoryId>>,
 }
 
-/// The result of asking a driver to destroy a machine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DestroyResult {
-    /// The machine existed and was destroyed.
-    Destroyed,
-    /// The driver knows no machine for the request.
-    NotFound,
-    /// The machine belongs to the cluster with this id, so it was left alone.
-    OfOtherCluster(ClusterId),
-}
-
-/// Destroys the machine that `driver` created for a request. If `cluster` is given, a machine of
-/// another cluster is left alone.
-///
-/// # Errors
-///
-/// Fails if the driver cannot look up or destroy the machine, or what it has created for the machine.
-pub async fn destroy_instance(
-    driver: &dyn Driver,
-    request_id: RequestId,
-    cluster: Option<ClusterId>,
-) -> Result<DestroyResult, ComputeError> {
-    let Some(machine) = driver.find(request_id).await? else {
-        driver.destroy_remains(request_id).await?;
-        return Ok(DestroyResult::NotFound);
-    };
-    if cluster.is_some_and(|cluster| machine.cluster != cluster) {
-        return Ok(DestroyResult::OfOtherCluster(machine.cluster));
-    }
-    driver.destroy(&machine).await?;
-    Ok(DestroyResult::Destroyed)
-}
-
-/// Returns whether the machine of a request still exists and may have data of apps on its disk.
-///
-/// `originals` caches the volumes of all members, which show whether the machine's snapshots are
-/// only spare copies. Concurrent checks can share this cache.
-///
-/// # Errors
-///
-/// Fails if a request to the driver or to the member behind `client` fails.
-pub async fn may_have_data(
-    driver: &dyn Driver,
-    request_id: RequestId,
-    check: &DiskCheck,
-    client: &ApiClient,
-    originals: &OnceCell<OriginalVolumes>,
-) -> anyhow::Result<bool> {
-    let Some(machine) = driver.find(request_id).await? else { return Ok(false) };
-    let notes = driver.data_markers(&machine).await?;
-
-    // Listing the volumes measures them on all members, so it is done only if it matters.
-    let has_copies = notes.iter().flatten().any(|note| matches!(note, DataMarker::Copies(_)));
-    let originals = if has_copies {
-        originals.get_or_try_init(|| fetch_original_volumes(client)).await?
-    } else {
-        &OriginalVolumes::default()
-    };
-    Ok(check.finds_data(notes.as_deref(), originals))
-}
-
-/// Fetches the apps, and the volumes that each member has. They show whether the snapshots on a
-/// machine are only spare copies, or the last copy of some data.
-async fn fetch_original_volumes(client: &ApiClient) -> Result<OriginalVolumes, ClientError> {
-    let reports = client.call(&ListVolumes).await?;
-    let mut volumes = BTreeMap::new();
-    for member in client.members().await? {
-        let own = reports.iter().filter(|report| report.node.as_ref() == Some(&member.name));
-        volumes.insert(member.id, VolumeReport::to_removal_listing(own));
-    }
-    Ok(OriginalVolumes { apps: client.app_sections().await?.all_apps(), volumes })
-}
-
 /// Evicts a member by force. Succeeds if the member is already gone.
 pub(crate) async fn evict_member(client: &ApiClient, node: NodeId) -> Result<(), ClientError> {
     match client.force_evict(&node.to_string()).await {
@@ -198,125 +107,6 @@ struct DestroyOptions {
     /// Whether the current command runs on this machine.
     is_this_host: bool,
     redundant_repositories: BTreeSet<RepositoryId>,
-}
-
-impl DestroyJob {
-    /// Returns the result for the user if the job succeeds.
-    fn summary(&self) -> &'static str {
-        match &self.destroy {
-            Some((_, compute_type)) if compute_type == POOL_COMPUTE_TYPE => "returned to the pool",
-            Some(_) => "destroyed",
-            None => "evicted",
-        }
-    }
-
-    /// Returns the part of the job that the members perform.
-    fn ordered_removal(&self, context: &DestroyContext<'_>) -> OrderedRemoval {
-        OrderedRemoval {
-            name: self.name.to_string(),
-            evict: self.evict,
-            destroy: self.destroy.as_ref().map(|(request_id, _)| *request_id),
-            forget: self.forget.clone(),
-            // The command asks a member about its data before it uninstalls that member.
-            keeps_new_owner: context.keeps_new_owners && !self.is_uninstalled(context.uninstalls),
-            ..OrderedRemoval::default()
-        }
-    }
-
-    fn is_uninstalled(&self, uninstalls: bool) -> bool {
-        uninstalls && self.destroy.is_none()
-    }
-
-    fn is_stand_in(&self) -> bool {
-        self.record.as_ref().is_some_and(|record| record.lifecycle.stand_in)
-    }
-
-    fn outcome(&self, result: Result<String>) -> MachineOutcome {
-        let (summary, failure) = match result {
-            Ok(summary) => (summary, None),
-            Err(error) => ("failed".to_owned(), Some(MachineFailure::from(error))),
-        };
-        MachineOutcome {
-            role: Role::Full,
-            machine: self.name.to_string(),
-            request_id: self.destroy.as_ref().map(|(request_id, _)| *request_id),
-            node: self.evict,
-            is_adopted: self.destroy.is_none(),
-            access: None,
-            summary,
-            notes: Vec::new(),
-            failure,
-        }
-    }
-
-    /// Returns the tombstone for a machine of `compute_type` that was destroyed at `now`. It keeps
-    /// the machine's rule and creation time, because destroyed machines still count towards the
-    /// limits on creating machines.
-    fn tombstone(&self, compute_type: &str, now: Timestamp) -> Tombstone {
-        if let Some(record) = &self.record {
-            return record.tombstone(now, ORDERED_REASON, false);
-        }
-        Tombstone {
-            name: self.name.clone(),
-            compute_type: compute_type.to_owned(),
-            rule: None,
-            created_at: now,
-            at: now,
-            reason: ORDERED_REASON.to_owned(),
-            failed: false,
-            rest: serde_json::Map::new(),
-        }
-    }
-
-    /// Returns the warning for a machine that `--force` forgets after `error`. It tells the user
-    /// what may remain, and how to remove it. If the command `ends_cluster`, no member is left to
-    /// clean up later.
-    fn remains(&self, error: &anyhow::Error, ends_cluster: bool) -> String {
-        let cause = executor::error_text(error);
-        match &self.destroy {
-            Some((_, compute_type)) if compute_type == POOL_COMPUTE_TYPE && ends_cluster => {
-                format!(
-                    "forgotten, but raptor is still installed there ({cause}); run `sudo raptor clean` there to remove it"
-                )
-            }
-            Some((_, compute_type)) if compute_type == POOL_COMPUTE_TYPE => format!(
-                "forgotten, but raptor is still installed there ({cause}); a member removes it when the host returns"
-            ),
-            Some((request_id, compute_type)) => format!(
-                "forgotten, but not destroyed ({cause}). It may still exist and cost money: search \
-                 {compute_type} for a machine with this name or the label {request_id}, and delete it"
-            ),
-            None => format!(
-                "forgotten, but raptor may still run there ({cause}); run `sudo raptor clean` there to remove it"
-            ),
-        }
-    }
-
-    /// Returns the failed outcome for the member through which the command reaches the cluster, if
-    /// that member is left running. This happens when other machines could not be removed, because
-    /// only this member still has their records.
-    fn left_running_outcome(&self, is_forced: bool) -> MachineOutcome {
-        let reason =
-            "other machines could not be removed, and only this member still has their records";
-        let alternative = if is_forced { "" } else { ", or add --force to forget those machines" };
-        let hint = format!("fix the errors above and run the command again{alternative}");
-        let failure = anyhow!(reason).context("left running").with_hint(hint);
-        self.outcome(Err(failure))
-    }
-
-    /// Returns whether `other` holds further steps for the same machine, so that the two jobs can
-    /// be merged.
-    fn can_merge_with(&self, other: &Self) -> bool {
-        self.name == other.name
-            && !(self.evict.is_some() && other.evict.is_some())
-            && !(self.destroy.is_some() && other.destroy.is_some())
-            && (self.forget.is_empty() || other.forget.is_empty() || self.is_same_member(other))
-    }
-
-    fn is_same_member(&self, other: &Self) -> bool {
-        let node = |job: &Self| job.record.as_ref().and_then(|record| record.node);
-        node(self).is_some() && node(self) == node(other)
-    }
 }
 
 impl MachineExecutor {
@@ -799,38 +589,6 @@ async fn write_removal(client: &ApiClient, name: &str, changes: Vec<FieldChange>
         Err(error) if error.is_agent_gone() => Ok(()),
         Err(error) => Err(anyhow!(error).context("remove its record")),
     }
-}
-
-/// Groups the `Evict`, `Destroy` and `Forget` steps of a plan into one job for each machine.
-fn destroy_jobs(plan: &Plan, known: &MachineRecords) -> Vec<DestroyJob> {
-    let mut jobs: Vec<DestroyJob> = Vec::new();
-    for step in &plan.steps {
-        let (name, evict, destroy, forget) = match &step.action {
-            PlanAction::Evict { node, name } => (name, Some(*node), None, Vec::new()),
-            PlanAction::Destroy { request_id, name, compute_type } => {
-                (name, None, Some((*request_id, compute_type.clone())), Vec::new())
-            }
-            PlanAction::Forget { request_id, name, .. } => (name, None, None, vec![*request_id]),
-            _ => continue,
-        };
-
-        let request_id = destroy.as_ref().map(|(request_id, _)| *request_id);
-        let request_id = request_id.or_else(|| forget.first().copied());
-        let record = request_id.and_then(|request_id| known.get(&request_id));
-        let record = record.cloned().map(Box::new);
-
-        let part = DestroyJob { name: name.clone(), evict, destroy, record, forget, order: None };
-        match jobs.iter_mut().find(|job| job.can_merge_with(&part)) {
-            Some(job) => {
-                job.evict = job.evict.or(part.evict);
-                job.destroy = job.destroy.take().or(part.destroy);
-                job.record = job.record.take().or(part.record);
-                job.forget.extend(part.forget);
-            }
-            None => jobs.push(part),
-        }
-    }
-    jobs
 }
 
 /// Returns whether the member `node` can be assumed to have the latest document, and so to know

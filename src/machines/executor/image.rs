@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use crate::compute::Driver;
 use crate::config::Home;
 use crate::executor::binaries::BinaryFinder;
-use crate::executor::destroy::{DestroyResult, destroy_instance};
+use crate::executor::destroy::instance::{DestroyResult, destroy_instance};
 use crate::executor::ssh_ready::{LoginRetry, log_in};
 use crate::executor::{Interrupted, MachineExecutor, WithHint};
 use crate::needs::rights_for;

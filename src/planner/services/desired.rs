@@ -15,10 +15,10 @@ use raptor_model::{AppRecord, DataKey, Fingerprint, NodeId, ServiceName};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
+use crate::services::failover::needs_lease;
 use crate::services::plan::{
     Condition, HostResource, JobKind, ServiceDependency, ServiceTarget, VolumesFrom,
 };
-use crate::services::replication::needs_lease;
 
 /// Docker's default interval between two health checks.
 const DEFAULT_CHECK_INTERVAL_MS: u64 = 30_000;

@@ -1,7 +1,6 @@
 //! Plans the replication of volumes: which volumes are copied, which snapshots are kept, how well
 //! each volume is protected, and what a recovery does.
 
-mod failover;
 mod handover;
 mod kept;
 mod project_paths;
@@ -23,11 +22,6 @@ use raptor_model::{AppName, AppRecord, AppRecords, AppSpec, DataKey, NodeId, Ser
 
 use crate::services::volumes::{AppVolume, histories_of, project_volume_name, volumes_of};
 
-pub(crate) use failover::keep_tasks_until_release;
-pub use failover::{
-    UnreachableOwner, configured_failover_ms, effective_failover_ms, has_fresh_copies, lease_terms,
-    may_fail_over, needs_lease, plan_failover, shared_volume_obstacle, tenure,
-};
 pub(crate) use handover::unique_snapshots;
 pub use handover::{history_destinations, merge_history, missing_snapshots};
 pub use kept::{
@@ -98,7 +92,7 @@ impl VolumeGroup {
     }
 
     /// Returns the age above which a standby's copy is reported as late.
-    fn age_max(&self) -> Duration {
+    pub(super) fn age_max(&self) -> Duration {
         self.interval().saturating_mul(2).saturating_add(UPLOAD_TIME)
     }
 

@@ -16,11 +16,11 @@ use raptor_model::snapshot::RepositoryId;
 use raptor_model::time::{backoff, millis};
 use raptor_model::timeouts::MEMBER_QUERY_TIMEOUT;
 use raptor_model::{AppRecord, AppRecords, EventKind, NodeId, Status, Timestamp};
-use raptor_planner::services::lease::GrantorRecord;
-use raptor_planner::services::replication::{
-    RecoveryPlan, UnreachableOwner, has_fresh_copies, lease_terms, plan_failover,
-    shared_volume_obstacle, tenure, volume_group,
+use raptor_planner::services::failover::lease::GrantorRecord;
+use raptor_planner::services::failover::{
+    UnreachableOwner, has_fresh_copies, lease_terms, plan_failover, shared_volume_obstacle, tenure,
 };
+use raptor_planner::services::replication::{RecoveryPlan, volume_group};
 use raptor_planner::services::volumes::project_volume_name;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::task::spawn_blocking;

@@ -15,10 +15,11 @@ use raptor_api::snapshots::RequestLease;
 use raptor_model::lease::{Lease, LeaseAction, LeaseReport, LeaseState, LeaseTerms};
 use raptor_model::snapshot::RepositoryId;
 use raptor_model::{AppName, AppRecord, AppRecords, Moment, NodeId, TaskPhase};
-use raptor_planner::services::lease::{LeaseHolder, LeaseHolderRecord};
-use raptor_planner::services::replication::{
-    formerly_owned_volumes, lease_terms, may_fail_over, needs_lease, shared_volume_obstacle, tenure,
+use raptor_planner::services::failover::lease::{LeaseHolder, LeaseHolderRecord};
+use raptor_planner::services::failover::{
+    lease_terms, may_fail_over, needs_lease, shared_volume_obstacle, tenure,
 };
+use raptor_planner::services::replication::formerly_owned_volumes;
 use raptor_runtime::RuntimeKind;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::lease_file::{self, uptime};

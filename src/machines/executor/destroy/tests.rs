@@ -7,7 +7,9 @@ use raptor_api::request::{Evict, ListMembers};
 use raptor_api::transport::{RawRequest, RawResponse, json_response};
 use raptor_api::{ExecEvent, ExecRequest, Transport};
 use raptor_model::identity::testing::key;
-use raptor_model::{Member, NoProgress, Role, SshDestination, Status};
+use raptor_model::{
+    MachineRecord, Member, NoProgress, PlanAction, Role, SshDestination, Status, Timestamp,
+};
 use raptor_planner::member_overview;
 use raptor_planner::member_overview::{AdmittedMember, ObservedMember};
 use tokio::sync::watch;

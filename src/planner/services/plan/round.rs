@@ -6,10 +6,10 @@ use std::time::Duration;
 use raptor_model::lease::LeaseReport;
 use raptor_model::{AppName, AppRecord, NodeId, Purpose};
 
+use crate::services::failover::keep_tasks_until_release;
 use crate::services::plan::brake::throttle_rescheduling;
 use crate::services::plan::stall::enforce_deadline;
 use crate::services::plan::{AppView, MemberViews, ServicePlan, Step, TaskView, plan_all};
-use crate::services::replication::keep_tasks_until_release;
 
 pub use crate::services::plan::brake::RescheduleLimitInput;
 pub use crate::services::plan::task_start::{ServiceSlot, TaskStart};

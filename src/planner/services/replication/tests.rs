@@ -18,6 +18,10 @@ use serde_json::json;
 
 use super::*;
 use crate::host_groups::HostGroups;
+use crate::services::failover::{
+    UnreachableOwner, effective_failover_ms, has_fresh_copies, keep_tasks_until_release,
+    lease_terms, plan_failover, shared_volume_obstacle, tenure,
+};
 use crate::services::forks::is_fork_restored;
 
 mod new_owner;

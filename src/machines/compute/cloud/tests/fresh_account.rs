@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::shared::cloud::faults::Fault;
 use super::shared::cloud::world::Group;
 use super::*;
-use crate::executor::destroy::destroy_instance;
+use crate::executor::destroy::instance::destroy_instance;
 
 /// A provider's stub, and a driver that has the settings of the built-in compute type.
 struct Account {

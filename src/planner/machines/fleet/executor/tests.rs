@@ -8,6 +8,7 @@ use raptor_model::volume_history::{DataOrigin, Generation};
 use raptor_model::{AppRecords, MachineRecord, RemovalMark, Status};
 
 use super::*;
+use crate::machines::fleet::executor::machine_operation::disk_check;
 use crate::machines::fleet::reconcile;
 use crate::machines::fleet::testing::{FleetScenario, NOW, ago, node, request_id};
 use crate::services::evacuation::{FoundVolume, OriginalVolumes, VolumeListing};

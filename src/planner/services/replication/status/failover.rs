@@ -9,7 +9,8 @@ use raptor_model::{NodeId, Timestamp};
 
 use super::{Assessment, REASON_LENGTH_MAX, names};
 use crate::problems::volumes::{FailoverObstacle, VolumeCondition};
-use crate::services::replication::{VolumeGroup, effective_failover_ms, has_fresh_copies};
+use crate::services::failover::{effective_failover_ms, has_fresh_copies};
+use crate::services::replication::VolumeGroup;
 
 /// The approximate time that the failure detector needs to declare an unreachable member failed.
 const DETECTION_TIME: Duration = Duration::from_secs(5);

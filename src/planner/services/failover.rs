@@ -1,5 +1,6 @@
-//! Decides which apps fail over automatically, and when. The [lease](crate::services::lease) makes
-//! that safe.
+//! Decides which apps fail over automatically, and when. The [`lease`] makes that safe.
+
+pub mod lease;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
