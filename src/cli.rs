@@ -4,15 +4,17 @@
 //! renders the result. A command returns an `Outcome`, which is either a result, or a plan together
 //! with the work that performs it.
 
+use std::any::TypeId;
 use std::ffi::OsString;
 use std::io::Write as _;
 use std::process::ExitCode;
 
-use clap::builder::{NonEmptyStringValueParser, OsStr, Resettable};
+use clap::builder::{NonEmptyStringValueParser, OsStr, Resettable, TypedValueParser as _};
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, FromArgMatches as _};
 use raptor_client::error::{CommandError, ExitStatus};
 use raptor_machines::ssh::shell::quote;
+use raptor_model::{AppName, ServiceName};
 
 use crate::cli::arguments::Arguments;
 use crate::cli::output::colour::Colour;
@@ -98,15 +100,23 @@ fn command(is_empty: impl Fn(&str) -> bool) -> clap::Command {
 /// Makes `command` reject empty names and IDs, which a script passes when one of its variables is
 /// not set.
 fn without_empty_names(command: clap::Command) -> clap::Command {
-    let text = clap::builder::ValueParser::string().type_id();
     let reject_empty = |argument: clap::Arg| {
         let is_name = argument.is_positional()
             && !argument.is_last_set()
             && argument.get_id() != "words"
             && !argument.is_trailing_var_arg_set();
-        if (is_name || argument.get_id() == "node") && argument.get_value_parser().type_id() == text
-        {
-            argument.value_parser(NonEmptyStringValueParser::new())
+        if !is_name && argument.get_id() != "node" {
+            return argument;
+        }
+
+        let parsed = argument.get_value_parser().type_id();
+        let non_empty = NonEmptyStringValueParser::new();
+        if parsed == TypeId::of::<String>() {
+            argument.value_parser(non_empty)
+        } else if parsed == TypeId::of::<AppName>() {
+            argument.value_parser(non_empty.map(AppName::from))
+        } else if parsed == TypeId::of::<ServiceName>() {
+            argument.value_parser(non_empty.map(ServiceName::from))
         } else {
             argument
         }
