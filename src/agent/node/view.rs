@@ -46,10 +46,15 @@ impl Core {
 
         let mut next = DocumentView::clone(&self.staged);
         next.update(&self.parts.document, &self.parsed.records, &changes);
-        if affects_membership(&self.staged, &next) {
+        let has_new_members = affects_membership(&self.staged, &next);
+        self.staged = Arc::new(next);
+        if has_new_members {
+            // The refresh may be delayed, but a member can be sent requests as soon as it is listed.
+            let members = self.document_members().members.iter();
+            self.parts.peer_table.extend(members.map(|(node, admission)| (*node, admission.role)));
+            self.publish_workers();
             self.refresh_members_soon();
         }
-        self.staged = Arc::new(next);
     }
 
     /// Publishes a state that has reached the disk. This happens before the writer gets its

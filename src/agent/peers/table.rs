@@ -39,6 +39,16 @@ impl PeerTable {
         *members = PeerEntries { roles, addresses };
     }
 
+    /// Adds peers, or changes their roles. Only [`Self::replace`] removes a peer.
+    pub(crate) fn extend(&self, roles: impl Iterator<Item = (NodeId, Role)>) {
+        let mut members = self.members.write().unwrap_or_else(PoisonError::into_inner);
+        for (node, role) in roles {
+            if members.roles.insert(node, role).is_none() {
+                members.addresses.insert(node.address(), node);
+            }
+        }
+    }
+
     pub(crate) fn set_trust(&self, recorded: MemberTrust) {
         *lock(&self.recorded) = recorded;
     }
