@@ -1,8 +1,8 @@
 //! The table of what a worker may do.
 //!
-//! A worker may run a modified binary, so the other members enforce these limits. Code does not ask
-//! whether a member is a worker. It names the [`Purpose`] for which it needs a member, and
-//! [`Role::may`] says whether the member qualifies.
+//! A worker may run a modified binary, so the other members enforce these limits. Code that relies
+//! on a member does not ask whether that member is a worker. It names the [`Purpose`] for which it
+//! needs the member, and [`Role::may`] says whether the member qualifies.
 
 use crate::member::Role;
 

@@ -1,5 +1,5 @@
 //! Checks two rules that crate dependencies cannot enforce: decision-making code uses no I/O from
-//! the standard library, and `unsafe` stays in its two files. `ARCHITECTURE.md` explains why.
+//! the standard library, and `unsafe` stays in its two files. See `ARCHITECTURE.md`.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
