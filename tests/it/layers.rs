@@ -110,7 +110,7 @@ const FILES_THAT_COMPARE_ROLES: [&str; 9] = [
 #[test]
 fn code_asks_for_members_by_purpose_and_not_by_role() {
     for (path, code) in shipped_code("src") {
-        let comparisons = ["== Role::", "!= Role::", "== Some(Role::", "!= Some(Role::"];
+        let comparisons = ["== Role::", "!= Role::", "== Some(Role::", "!= Some(Role::", "&Role::"];
         let compares = comparisons.iter().any(|comparison| code.contains(comparison));
         let is_listed = FILES_THAT_COMPARE_ROLES.iter().any(|file| path == Path::new(file));
         assert!(is_listed || !compares, "{} must use `Role::may`", path.display());

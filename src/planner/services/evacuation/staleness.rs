@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::{AppRecords, MachineRecords, NodeId, Role};
+use raptor_model::{AppRecords, MachineRecords, NodeId, Purpose, Role};
 
 use crate::services::forks::leftovers;
 use crate::services::volumes::app_data_locations;
@@ -79,7 +79,8 @@ impl ClusterReachability<'_> {
     /// missing machines, without learning anything.
     fn has_clear_majority(&self, unreachable: &BTreeSet<NodeId>) -> bool {
         let count_full = |nodes: &BTreeSet<NodeId>| {
-            nodes.iter().filter(|node| self.members.get(*node) == Some(&Role::Full)).count()
+            let roles = nodes.iter().filter_map(|node| self.members.get(node));
+            roles.filter(|role| role.may(Purpose::WriteDocument)).count()
         };
         let present = count_full(self.reachable);
         let missing = count_full(unreachable);
