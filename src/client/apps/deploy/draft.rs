@@ -45,7 +45,7 @@ pub(super) struct Located<'a> {
 }
 
 /// A revision that is complete, and has no sensitive value in plain text.
-pub(super) struct Sealed {
+pub(super) struct SealedRevision {
     pub(super) spec: AppSpec,
     pub(super) data: DataPlan,
     pub(super) jobs: BTreeSet<ServiceName>,
@@ -129,7 +129,7 @@ impl Located<'_> {
         &self,
         files: &MountedFiles,
         images: &ImagePins,
-    ) -> Result<Sealed, CommandError> {
+    ) -> Result<SealedRevision, CommandError> {
         let Selection { project, cluster, renewed, networks, .. } = &self.selection;
         let record = cluster.deployed(project.app());
         let mut spec = self.selection.spec.clone();
@@ -147,7 +147,7 @@ impl Located<'_> {
         let behind_profile = &project.reading.behind_profile | &project.reading.inactive;
         let selection = ServiceSelection { only: &project.only, behind_profile: &behind_profile };
         let jobs = due_jobs(record, &spec, &attempt_name(record, &spec.revision()), selection);
-        Ok(Sealed {
+        Ok(SealedRevision {
             spec,
             data: self.data.clone(),
             jobs,
@@ -159,7 +159,7 @@ impl Located<'_> {
     }
 }
 
-impl Sealed {
+impl SealedRevision {
     /// Returns the request for the steps that the scheduler would take for this revision.
     pub(super) fn steps_request(&self) -> PlanRequest {
         PlanRequest {

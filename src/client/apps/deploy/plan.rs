@@ -13,7 +13,7 @@ use raptor_planner::services::{ChangeKind, changes_with_order};
 use raptor_planner::workers::Grant;
 use zeroize::Zeroizing;
 
-use crate::apps::deploy::draft::{Sealed, Selection};
+use crate::apps::deploy::draft::{SealedRevision, Selection};
 use crate::apps::deploy::facts::{DeployFacts, Project};
 use crate::apps::deploy::report::DeployPlan;
 use crate::apps::exposure;
@@ -86,7 +86,7 @@ pub(super) fn plan_deploy(
     warnings.extend(unknown_outcome_warnings(record, &sealed.jobs));
 
     let mut ports = ExposurePlan::default();
-    let Sealed { spec, networks, data, .. } = &mut sealed;
+    let SealedRevision { spec, networks, data, .. } = &mut sealed;
     if spec.services.values().any(|service| !service.ports.is_empty()) {
         ports = exposure::plan(record, spec, networks, &facts.placement, project.can_consent);
         warnings.extend(exposure::unknown_member_warnings(spec, networks));
@@ -139,7 +139,7 @@ pub(super) fn plan_deploy(
 fn find_questions(
     project: &Project,
     facts: &DeployFacts,
-    sealed: &Sealed,
+    sealed: &SealedRevision,
     ports: &ExposurePlan,
 ) -> Questions {
     let app = project.app();
@@ -194,11 +194,11 @@ fn find_questions(
 
 fn summarise(
     record: Option<&AppRecord>,
-    sealed: &Sealed,
+    sealed: &SealedRevision,
     ports: &ExposurePlan,
     facts: &DeployFacts,
 ) -> DeployPlan {
-    let Sealed { spec, jobs, .. } = sealed;
+    let SealedRevision { spec, jobs, .. } = sealed;
     let empty = AppRecord::default();
     let mut changes =
         changes_with_order(record.unwrap_or(&empty), record.and_then(running_spec), spec, jobs);
@@ -227,7 +227,7 @@ fn summarise(
 }
 
 /// Describes what each worker will receive of the app, keyed by the worker's name.
-fn describe_grants(sealed: &Sealed) -> BTreeMap<Name, Vec<String>> {
+fn describe_grants(sealed: &SealedRevision) -> BTreeMap<Name, Vec<String>> {
     let visible = sealed.secrets.user_visible_names(&sealed.spec);
     let mut grants = BTreeMap::new();
     for worker in sealed.networks.values().filter_map(|network| network.worker.as_ref()) {
