@@ -207,14 +207,19 @@ mod tests {
     fn failed_member_that_has_been_replaced_says_so_and_is_a_warning() {
         let failed = Member { status: Status::Failed, ..members(&["web-1"]).remove(0) };
         let problem = |is_replaced| {
-            let missing = MissingMember { member: failed.clone(), is_replaced, needs_force: false };
+            let missing = MissingMember { member: failed.clone(), is_replaced };
             member_problems(&[missing], Timestamp::default()).remove(0)
         };
 
         assert!(!problem(false).is_warning());
         let replaced = problem(true);
         assert!(replaced.is_warning() && replaced.message.ends_with("has been replaced"));
-        assert!(replaced.remedy.to_string().contains("`raptor prune web-1`"));
+        assert!(
+            replaced
+                .remedy
+                .to_string()
+                .contains("`raptor prune web-1` removes it, or shows the risk")
+        );
     }
 
     #[test]
@@ -232,7 +237,7 @@ mod tests {
             members(&["a", "b", "c", "d", "e"]).into_iter().zip(states)
         {
             let member = Member { status, last_seen_at, ..member };
-            missing.push(MissingMember { member, is_replaced: false, needs_force: false });
+            missing.push(MissingMember { member, is_replaced: false });
         }
 
         let [outage] = &member_problems(&missing, at(8_000))[..] else { panic!() };

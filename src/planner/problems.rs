@@ -222,9 +222,7 @@ fn fleet_remedy(wait: &BlockedAction) -> Option<FleetAdvice> {
         BlockReason::HasData => FleetAdvice::new(
             "volume ls",
             "shows the data",
-            &[
-                "save it, then destroy the machine. `raptor volume rm PATH` forgets an absolute path of a removed app",
-            ],
+            &["`raptor destroy NODE` moves the data off that member, or says how to save it"],
         ),
         BlockReason::Unmanaged | BlockReason::NeededElsewhere => FleetAdvice::new(
             "plan",
@@ -240,7 +238,7 @@ fn app_problems(app: &AppStatus) -> Vec<Problem> {
     let why = app.error.as_deref().unwrap_or_default();
     let deploy = |reason, message: String, command: &str| {
         Problem::with_command(reason, [Subject::app(name)], message, command, "shows more")
-            .then("then deploy again")
+            .then("correct the cause, and deploy again")
     };
 
     let mut problems = app.problems.clone();

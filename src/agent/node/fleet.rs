@@ -12,7 +12,7 @@ use raptor_model::pool::SpareState;
 use raptor_model::timeouts::CLOCK_DIFFERENCE_IGNORED;
 use raptor_model::{
     AppRecord, AppRecords, Facts, Member, Moment, Name, NodeId, Problem, Purpose, RequestId,
-    ScalingRule, Status, Timestamp, is_mass_failure,
+    ScalingRule, Status, Timestamp,
 };
 use raptor_planner::machines::{MachineHostingCapacity, SeenMember};
 use raptor_planner::problems::members::MemberCondition;
@@ -313,17 +313,13 @@ impl Core {
             })
         };
 
-        let failed = members.iter().filter(|member| member.status == Status::Failed).count();
-        let may_be_cut_off = is_mass_failure(failed, alive.len() + members.len());
-
         let describe = |member: Member| {
             let own_rules: Vec<_> = rules.values().filter(|rule| rule.counts(&member)).collect();
             let is_replaced = !own_rules.is_empty()
                 && own_rules
                     .iter()
                     .all(|rule| !is_below_minimum(rule) && has_successor(rule, &member));
-            let needs_force = may_be_cut_off || self.committed.data.contains_key(&member.id);
-            MissingMember { member, is_replaced, needs_force }
+            MissingMember { member, is_replaced }
         };
         let missing: Vec<MissingMember> = members.into_iter().map(describe).collect();
         member_problems(&missing, wall_clock())

@@ -101,14 +101,16 @@ pub(super) async fn check_no_writers(
     sources: &[SourceVolume],
 ) -> Result<(), AgentError> {
     let writers = find_writers(agent, sources).await?;
+    let names: Vec<&str> = sources.iter().map(|source| source.name.as_str()).collect();
+    let volumes = names.join(" or ");
     if let Some(id) = writers.containers.first() {
         return Err(AgentError::Conflict(format!(
-            "the container {id:.12} still writes to it; `docker stop` it first"
+            "the container {id:.12} still writes to {volumes}; run `docker stop {id:.12}` first"
         )));
     }
     if let Some(pid) = writers.process_groups.first() {
         return Err(AgentError::Conflict(format!(
-            "the process {pid} still writes to it; stop it first"
+            "the process {pid} still writes to {volumes}; stop that process first"
         )));
     }
     Ok(())

@@ -464,20 +464,21 @@ impl Checker<'_> {
             !saved_at.is_ok_and(|at| now.since(at) <= MAX_MANUAL_BACKUP_AGE)
         });
         let age = times.max().map(|at: Timestamp| now.since(at));
+        let has_interval = backup.every_ms != 0;
         if !volumes.is_empty() && backup.targets.is_empty() {
             // A configured target without volumes is a problem that the status reports.
             let fix = &format!("{raptor} {ADD_TARGET_EXAMPLE}");
             self.report(
                 Check::Backup,
                 None,
-                HostCondition::VolumesNotBackedUp { volumes: &volumes, fix },
+                HostCondition::VolumesNotBackedUp { volumes: &volumes, fix, has_interval },
             );
         } else if age.is_some_and(|age| age <= limit) {
             self.passed.insert(Check::Backup);
         } else {
             let directory = if backup.targets.is_empty() { " ~/raptor-backups" } else { "" };
             let fix = &format!("{raptor} backup{directory}");
-            self.report(Check::Backup, None, HostCondition::BackupOld { age, fix });
+            self.report(Check::Backup, None, HostCondition::BackupOld { age, fix, has_interval });
         }
 
         let keys = fields::recovery_keys().keys(document);

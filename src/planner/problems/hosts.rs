@@ -100,10 +100,12 @@ pub enum HostCondition<'a> {
     BackupOld {
         age: Option<Duration>,
         fix: &'a str,
+        has_interval: bool,
     },
     VolumesNotBackedUp {
         volumes: &'a [String],
         fix: &'a str,
+        has_interval: bool,
     },
     /// `place` says where the key is on this host.
     RecoveryKeyNotSaved {
@@ -375,20 +377,20 @@ impl HostCondition<'_> {
             )
             .warning(),
 
-            Self::BackupOld { age, fix } => {
+            Self::BackupOld { age, fix, has_interval } => {
                 let message = match age {
                     Some(age) => format!("the last backup is {} old", format_duration(age)),
                     None => "no backup of the cluster is recorded".to_owned(),
                 };
                 HostProblem::with_fix(Reason::BackupOld, message, fix, "creates a backup")
-                    .then(REGULAR_BACKUPS)
+                    .then(interval_advice(has_interval))
                     .warning()
             }
-            Self::VolumesNotBackedUp { volumes, fix } => {
+            Self::VolumesNotBackedUp { volumes, fix, has_interval } => {
                 let message = format!("no backup has the data of {}", volumes.join(", "));
                 let effect = "adds a target for the volumes, with your own URL";
                 HostProblem::with_fix(Reason::BackupLacksVolumes, message, fix, effect)
-                    .then(REGULAR_BACKUPS)
+                    .then(interval_advice(has_interval))
                     .warning()
             }
             Self::RecoveryKeyNotSaved { place, fix } => {
@@ -402,7 +404,14 @@ impl HostCondition<'_> {
     }
 }
 
-const REGULAR_BACKUPS: &str = "set `backup.every_ms` for regular backups";
+/// Returns the step that makes backups regular, unless `backup.every_ms` is set already.
+fn interval_advice(has_interval: bool) -> Remedy {
+    if has_interval {
+        Remedy::default()
+    } else {
+        steps!["set `backup.every_ms` for regular backups"]
+    }
+}
 
 fn login_failure(name: &str, cause: &str, repair: LoginRepair<'_>) -> HostProblem {
     let reason = Reason::LoginFails;

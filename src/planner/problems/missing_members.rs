@@ -18,9 +18,6 @@ pub struct MissingMember {
     pub member: Member,
     /// Whether a rule has created another machine in its place.
     pub is_replaced: bool,
-    /// Whether `raptor prune` will ask for `--force`, because the member has data or may only be
-    /// cut off.
-    pub needs_force: bool,
 }
 
 impl MissingMember {
@@ -142,13 +139,10 @@ fn removal_advice(members: &[&MissingMember]) -> String {
     };
 
     let (subject, object) = if members.len() == 1 { ("it", "it") } else { ("they", "them") };
-    if members.iter().any(|entry| entry.needs_force) {
-        format!(
-            "if {subject} will not return, `{command}` shows the risk of removing {object}, and how to proceed"
-        )
-    } else {
-        format!("if {subject} will not return, `{command}` removes {object}")
-    }
+    // Only `prune` checks the disk, so no other command can promise that the removal loses nothing.
+    format!(
+        "if {subject} will not return, `{command}` removes {object}, or shows the risk and how to proceed"
+    )
 }
 
 /// Returns a warning for each machine that still exists although its member was evicted. Such a

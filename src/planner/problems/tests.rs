@@ -398,4 +398,15 @@ fn app_that_was_never_ready_is_reported_with_its_present_cause() {
     assert!(problem("exited 1").contains("never been ready: db: exited 1"));
     assert!(problem("its port is taken").contains("never been ready: db: its port is taken"));
     assert!(problem("").contains("`raptor logs shop`"), "{}", problem(""));
+    assert!(problem("").contains("correct the cause"), "{}", problem(""));
+}
+
+#[test]
+fn advice_for_an_old_backup_asks_for_an_interval_only_if_none_is_set() {
+    let asks = |has_interval| {
+        let old = hosts::HostCondition::BackupOld { age: None, fix: "raptor backup", has_interval };
+        old.on(None).problem.remedy.to_string().contains("backup.every_ms")
+    };
+
+    assert!(asks(false) && !asks(true));
 }

@@ -105,8 +105,8 @@ impl fmt::Display for Loss {
             }
             LossReason::StaleDocument => write!(
                 formatter,
-                "{member} may have received data that the reachable members do not know about; bring back \
-                 the missing members first"
+                "{member} may have received data that the reachable members do not know about; bring \
+                 {member} back first"
             ),
             LossReason::Unlisted => {
                 write!(formatter, "{member} cannot list its volumes; run `raptor volume ls` to see why")
