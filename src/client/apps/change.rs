@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use raptor_api::{ApiClient, WriteRequest};
 use raptor_model::limits::REPLICAS_MAX;
-use raptor_model::{AppName, AppRecord, EventKind, JobState, NodeId, ServiceName, Timestamp};
+use raptor_model::{AppName, AppRecord, EventKind, JobState, ServiceName, Timestamp};
 use raptor_planner::services::commands::{AppChange, AppCommand, ServiceAction};
 use raptor_planner::services::desired::min_ready_time;
 use raptor_planner::services::status::{AppStatus, ServiceReport};
@@ -30,7 +30,7 @@ use crate::interrupt::Interrupt;
 use crate::journal::{self, AuditEvent};
 use crate::session::Session;
 
-const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const UNDO_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A service together with the app that it belongs to.
 pub type AppService<'s> = (&'s AppStatus, &'s ServiceReport);
@@ -61,6 +61,8 @@ pub struct ServiceWrite {
     dropped_job: Option<ServiceReport>,
     /// The service before the change.
     before: ServiceReport,
+    /// Whether the change scales a service that is stopped.
+    was_stopped: bool,
     /// The tasks that must keep running for the change to succeed. `None` if it starts no tasks.
     watched: Option<WatchedTasks>,
     /// Returns whether a report of the service shows that the change has taken effect.
@@ -95,6 +97,7 @@ impl ServiceWrite {
             trigger: None,
             dropped_job: is_dropped_job.then(|| service.clone()),
             before: service.clone(),
+            was_stopped: false,
             watched: None,
             is_done: Box::new(is_done),
         })
@@ -121,7 +124,7 @@ impl ServiceWrite {
     /// # Errors
     ///
     /// Fails if the write fails, if the user interrupts, if the service is removed, if its job
-    /// fails or its new tasks crash, or if the change stops making progress.
+    /// fails or its new tasks crash, or if the change is undone or stops making progress.
     pub async fn perform(
         &self,
         session: &Session,
@@ -129,46 +132,30 @@ impl ServiceWrite {
         interrupt: &Interrupt,
     ) -> Result<ServiceChanged, CommandError> {
         self.write(session, client).await?;
-        self.wait(session, client, interrupt).await
-    }
-
-    /// Writes a move of the service to `destination`, and waits for it like [`Self::perform`].
-    ///
-    /// # Errors
-    ///
-    /// Also fails if the coordinator gives the move up, or if another move replaces it.
-    pub(crate) async fn perform_move(
-        &self,
-        session: &Session,
-        client: &ApiClient,
-        destination: NodeId,
-        interrupt: &Interrupt,
-    ) -> Result<ServiceChanged, CommandError> {
-        self.write(session, client).await?;
         tokio::select! {
             changed = self.wait(session, client, interrupt) => changed,
-            error = self.failure_of_move(client, destination) => Err(error),
+            error = self.wait_until_undone(client) => Err(error),
         }
     }
 
-    /// Polls the document until the move to `destination` is abandoned or replaced, and returns the
-    /// error for that. Never returns if the move succeeds.
-    async fn failure_of_move(&self, client: &ApiClient, destination: NodeId) -> CommandError {
+    /// Polls the document until another command or the coordinator has undone the change, and
+    /// returns the error for that. Never returns otherwise.
+    async fn wait_until_undone(&self, client: &ApiClient) -> CommandError {
         loop {
-            tokio::time::sleep(MOVE_POLL_INTERVAL).await;
+            tokio::time::sleep(UNDO_POLL_INTERVAL).await;
             // `wait` handles an unreachable agent and a removed app.
             let Ok(document) = client.app_sections().await else { continue };
             let Some(record) = document.deployed_app(&self.app) else {
                 continue;
             };
 
-            // A deploy clears `moved`, but lets a move in progress continue.
-            let current =
-                record.intent.moves.get(&self.service).or(record.intent.moved.get(&self.service));
-            if current != Some(&destination) {
-                return CommandError::user(format!("could not {}", self.request.note))
-                    .with_hint("run `raptor events --kind deploy` to see why, and `raptor services` to see where \
-                         the service runs");
+            if let AppChange::Service { action, .. } = &self.command.change
+                && is_undone(action, &self.service, self.was_stopped, &record)
+            {
+                let note = &self.request.note;
+                return CommandError::user(format!("could not {note}: the change was undone"))
+                    .with_hint("run `raptor events --kind deploy` to see why, and `raptor services` to see \
+                         the service's state");
             }
         }
     }
@@ -321,6 +308,29 @@ impl ServiceWrite {
     }
 }
 
+/// Returns whether `record` no longer asks for what `action` has written.
+fn is_undone(
+    action: &ServiceAction,
+    service: &ServiceName,
+    was_stopped: bool,
+    record: &AppRecord,
+) -> bool {
+    let is_stopped = record.is_stopped(service);
+    let intent = &record.intent;
+    match action {
+        ServiceAction::Stop => !is_stopped,
+        ServiceAction::Start => is_stopped,
+        ServiceAction::Scale(count) => {
+            record.scale.get(service) != Some(count) || is_stopped != was_stopped
+        }
+        // A deploy clears `moved`, but lets a move in progress continue.
+        ServiceAction::Move(node) => {
+            intent.moves.get(service).or(intent.moved.get(service)) != Some(node)
+        }
+        ServiceAction::Restart { .. } | ServiceAction::Run { .. } => false,
+    }
+}
+
 /// Prepares a change that runs a job once more, and is complete when that run has finished.
 async fn run_again(
     client: &ApiClient,
@@ -456,6 +466,7 @@ pub async fn prepare_scale(
     Ok(ServiceWrite {
         risks: risks.collect(),
         remark: is_stopped.then_some(remark),
+        was_stopped: is_stopped,
         watched: Some(WatchedTasks::New),
         ..write
     })
@@ -488,6 +499,25 @@ mod tests {
     use super::*;
     use crate::apps::rollback::default_rollback_target;
     use raptor_model::{AppIntent, AttemptFailure, Revision};
+
+    #[test]
+    fn later_scale_stop_or_start_undoes_a_change() {
+        let web = ServiceName::from("web");
+        let mut record = AppRecord { scale: [(web.clone(), 6)].into(), ..AppRecord::default() };
+        let undone = |record: &AppRecord| {
+            let actions = [ServiceAction::Scale(6), ServiceAction::Stop, ServiceAction::Start];
+            actions.map(|action| is_undone(&action, &web, false, record))
+        };
+        assert_eq!(undone(&record), [false, true, false]);
+
+        record.intent.stopped.insert(web.clone(), true);
+        assert_eq!(undone(&record), [true, false, true]);
+        assert!(!is_undone(&ServiceAction::Scale(6), &web, true, &record));
+
+        record.intent.stopped.clear();
+        record.scale.insert(web.clone(), 2);
+        assert_eq!(undone(&record), [true, true, false]);
+    }
 
     #[test]
     fn rollback_during_a_deploy_returns_to_the_revision_that_still_runs() {

@@ -84,6 +84,6 @@ pub async fn plan<'a>(
         ServiceWrite::prepare(&client, target, ServiceAction::Move(member.node), &event, is_done)
             .await?;
     Ok(Relocation::Tasks(PlannedChange::new(write.request.clone(), async move {
-        write.perform_move(session, &client, member.node, &interrupt).await
+        write.perform(session, &client, &interrupt).await
     })))
 }
