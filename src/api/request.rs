@@ -158,8 +158,8 @@ routes! {
     POST   "/v1/plan/without"                 PlanWithout => FailureForecast, SLOW;
     POST   "/v1/pool/key"                     ChangePoolKey => String, SLOW;
     POST   "/v1/pool/visits"                  VisitSpareHosts => SpareReports, UNLIMITED;
-    POST   "/v1/removals"                     ChangeRemovalOrder => (), SLOW;
-    POST   "/v1/removals/progress"            GetRemovalProgress => RemovalProgress, SLOW;
+    POST   "/v1/removals"                     ChangeRemovalOrder => (), QUICK;
+    POST   "/v1/removals/progress"            GetRemovalProgress => RemovalProgress, QUICK;
 
     GET    "/v1/upgrade"                      GetUpgrade => UpgradeView, QUICK;
     GET    "/v1/watch"                        WatchRequest => JsonLines<WatchUpdate>, UNLIMITED;

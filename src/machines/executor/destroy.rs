@@ -39,7 +39,7 @@ use crate::executor::batch::job::{INTERRUPTED, MachineOutcome};
 use crate::executor::batch::tombstone_changes;
 use crate::executor::destroy::instance::{DestroyResult, destroy_instance};
 use crate::executor::destroy::job::{DestroyJob, destroy_jobs};
-use crate::executor::destroy::order::{MemberKept, PlacedOrder, Remainder};
+use crate::executor::destroy::order::{MemberKept, PlacedOrder, Remainder, ResultUnknown};
 use crate::executor::destroy::uninstall::{
     UninstallError, uninstall_from_this_host, uninstall_through_agent,
 };
@@ -156,7 +156,8 @@ impl MachineExecutor {
         // it stays, it must learn that it was evicted.
         let some_failed = outcomes.iter().any(|outcome| outcome.failure.is_some());
         for job in last {
-            if some_failed && (job.destroy.is_some() || context.ends_cluster) {
+            let is_needed = some_failed && (job.destroy.is_some() || context.ends_cluster);
+            if is_needed && !self.is_interrupted() {
                 outcomes.push(job.left_running_outcome(self.settings().force));
                 continue;
             }
@@ -261,6 +262,10 @@ impl MachineExecutor {
                 // The document disappears with the last member.
                 let client = if options.is_last { None } else { client.as_ref() };
                 self.abandon(&job, client).await
+            }
+            Err(error) if executor::find_cause::<ResultUnknown>(&error).is_some() => {
+                self.progress().failed(&name, "result unknown");
+                return MachineOutcome { notes, ..job.outcome(Err(error)) };
             }
             Err(error) if job.destroy.is_some() => {
                 let first = executor::error_hint(&error).unwrap_or_else(|| "try again".to_owned());
@@ -383,7 +388,34 @@ impl MachineExecutor {
         if job.evict.is_some() {
             self.progress().stage(job.name.as_str(), EVICTING_STAGE);
         }
-        order.release_and_watch(self, *position, may_be_gone, || self.report_destroying(job)).await
+        let on_evicted = || self.report_destroying(job);
+        match (order.release_and_watch(self, *position, may_be_gone, on_evicted).await?, client) {
+            (Remainder::Unknown, Some(client)) => self.finish_expired_order(job, client).await,
+            (remainder, _) => Ok(remainder),
+        }
+    }
+
+    /// Finds out how far the members had come with `job` when its order expired. Fails if they have
+    /// not evicted, because the plan for the member's data is outdated by now.
+    async fn finish_expired_order(
+        &self,
+        job: &DestroyJob,
+        client: &ApiClient,
+    ) -> Result<Remainder> {
+        const STEP: &str = "evict it";
+
+        let members = client.members().await.context(STEP)?;
+        if members.iter().any(|member| Some(member.id) == job.evict) {
+            let error = anyhow!("the command was suspended for so long that its order expired");
+            return Err(error.context(STEP).with_hint("run the command again"));
+        }
+
+        self.forget(job, Some(client)).await?;
+        let Some((request_id, _)) = job.destroy else { return Ok(Remainder::Nothing) };
+        Ok(match client.field(&fields::machine(request_id)).await.context(STEP)? {
+            Some(_) => Remainder::Machine { failure: None },
+            None => Remainder::Nothing,
+        })
     }
 
     fn report_destroying(&self, job: &DestroyJob) {

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 
 use crate::e2e::text;
 use crate::e2e::tickets::{join, newcomer, ticket};
-use crate::support::run::Invocation;
+use crate::support::run::{Invocation, Running};
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
 
@@ -149,6 +149,42 @@ fn members_destroy_a_machine_and_leave_no_order_behind() {
     history
         .stdout_contains("machine local-2 is destroyed: destroyed by a user")
         .stdout_contains("end the order to remove machines");
+}
+
+/// Starts to destroy `local-2` through `local-1`, and returns when the members may evict it.
+fn start_destroying(sandbox: &Sandbox) -> Running {
+    let mut destroy = sandbox.raptor(["destroy", "local-2", "--yes"]).start();
+    destroy.wait_for_stderr("removing its key");
+    destroy
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn ctrl_c_during_an_eviction_finishes_that_machine_and_says_so() {
+    let sandbox = Sandbox::new();
+    sandbox.spawn(2);
+    let home = sandbox.machine("local-2");
+
+    let destroy = start_destroying(&sandbox);
+    destroy.signal(Signal::INT);
+
+    destroy.finish(CONVERGENCE_LIMIT).stderr_contains("local-2: done: destroyed");
+    assert!(!home.exists());
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn removal_outlasts_a_crash_of_the_agent_that_carries_it_out() {
+    let sandbox = Sandbox::new();
+    sandbox.spawn(2);
+    let home = sandbox.machine("local-2");
+    let agent = sandbox.agent("local-1", "run").unwrap();
+
+    let destroy = start_destroying(&sandbox);
+    agent.kill();
+
+    destroy.finish(Duration::from_secs(100)).success();
+    assert!(!home.exists());
 }
 
 #[test]

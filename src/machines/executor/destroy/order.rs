@@ -3,18 +3,20 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::fmt::Display;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow};
-use raptor_api::ApiClient;
+use anyhow::{Result, anyhow};
 use raptor_api::fleet::{ChangeRemovalOrder, GetRemovalProgress, OrderChange};
+use raptor_api::request::Request;
+use raptor_api::{ApiClient, ClientError};
 use raptor_model::removal_order::{ORDER_LIFETIME, OrderId, OrderedRemoval, RemovalProgress};
 use raptor_planner::machines::fleet::orders::RemovalKey;
-use raptor_sys::retry::Backoff;
+use raptor_sys::retry::{Backoff, Retryable as _};
+use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
-use crate::executor::batch::job::INTERRUPTED;
-use crate::executor::{Interrupted, MachineExecutor, WithHint as _};
+use crate::executor::{MachineExecutor, WithHint as _};
 
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(ORDER_LIFETIME.as_secs() / 4);
 
@@ -26,18 +28,30 @@ const POLL_DELAY: Backoff =
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(90);
 const DESTRUCTION_TIMEOUT: Duration = Duration::from_secs(660);
 
+/// How long the connected member may fail to respond, for example while its agent restarts.
+const ABSENCE_MAX: Duration = Duration::from_secs(15);
+
+/// The error for a removal that the members may still finish, with the reason why it cannot be
+/// watched.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}; the members may still remove it")]
+pub(super) struct ResultUnknown(String);
+
 /// The error for a member that the cluster has not evicted, with the reason.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct MemberKept(pub(super) String);
 
-/// What the members have left of a machine after its member was evicted.
+/// What the members have left of a machine.
 pub(super) enum Remainder {
     Nothing,
-    /// The machine still exists. `failure` is the error of a member that has tried to destroy it.
+    /// The member is evicted, but the machine still exists. `failure` is the error of a member that
+    /// has tried to destroy it.
     Machine {
         failure: Option<String>,
     },
+    /// The order has expired while the command was suspended.
+    Unknown,
 }
 
 /// An order that a member has recorded for this command.
@@ -85,9 +99,13 @@ impl PlacedOrder {
     /// can. `on_evicted` is called once when only the machine is left. With `may_be_gone`, the loss
     /// of the connected member leaves the machine to the command, even before the eviction.
     ///
+    /// Ctrl-C does not end the wait, because the members would go on, and an evicted member cannot
+    /// return.
+    ///
     /// # Errors
     ///
-    /// Fails with [`MemberKept`] if the eviction is refused, and with [`Interrupted`] on Ctrl-C.
+    /// Fails with [`MemberKept`] if the eviction is refused, and with [`ResultUnknown`] if the
+    /// connected member is lost.
     pub(super) async fn release_and_watch(
         &self,
         executor: &MachineExecutor,
@@ -95,30 +113,24 @@ impl PlacedOrder {
         may_be_gone: bool,
         on_evicted: impl FnOnce(),
     ) -> Result<Remainder> {
-        const HINT: &str = "run the command again, so that another member finishes the removal; \
-                            that member may need its sudo password";
-        let failed = |error: anyhow::Error, step| error.context(step).with_hint(HINT);
+        const LEFT_TO_COMMAND: Remainder = Remainder::Machine { failure: None };
 
         let release = ChangeRemovalOrder { order: self.id, change: OrderChange::Release(position) };
-        match self.client.call(&release).await {
+        match self.call(executor, &release, may_be_gone).await {
             Ok(()) => {}
-            Err(error) if error.is_agent_gone() && may_be_gone => {
-                return Ok(Remainder::Machine { failure: None });
-            }
-            Err(error) => return Err(failed(error.into(), "evict it")),
+            Err(error) if error.is_agent_gone() && may_be_gone => return Ok(LEFT_TO_COMMAND),
+            Err(error) => return Err(result_unknown(&error)),
         }
 
         let request = GetRemovalProgress(RemovalKey { order: self.id, position });
         let mut on_evicted = Some(on_evicted);
         let started = Instant::now();
         for delay in POLL_DELAY.delays() {
-            let step = if on_evicted.is_some() { "evict it" } else { "destroy it" };
-            let progress = match self.client.call(&request).await {
+            let may_be_gone = may_be_gone || on_evicted.is_none();
+            let progress = match self.call(executor, &request, may_be_gone).await {
                 Ok(progress) => progress,
-                Err(error) if error.is_agent_gone() && (may_be_gone || on_evicted.is_none()) => {
-                    RemovalProgress::LeftToCommand { failure: None }
-                }
-                Err(error) => return Err(failed(error.into(), step)),
+                Err(error) if error.is_agent_gone() && may_be_gone => return Ok(LEFT_TO_COMMAND),
+                Err(error) => return Err(result_unknown(&error)),
             };
             match progress {
                 RemovalProgress::Done => return Ok(Remainder::Nothing),
@@ -126,13 +138,9 @@ impl PlacedOrder {
                     return Ok(Remainder::Machine { failure });
                 }
                 RemovalProgress::Refused { reason } => return Err(MemberKept(reason).into()),
-                RemovalProgress::Expired => {
-                    let error =
-                        anyhow!("the command was paused for so long that its order expired");
-                    return Err(error.context(step).with_hint("run the command again"));
-                }
+                RemovalProgress::Expired => return Ok(Remainder::Unknown),
                 RemovalProgress::Evicting if started.elapsed() > EVICTION_TIMEOUT => {
-                    return Err(failed(anyhow!("the connected member makes no progress"), step));
+                    return Err(result_unknown(&"the connected member makes no progress"));
                 }
                 RemovalProgress::Destroying if started.elapsed() > DESTRUCTION_TIMEOUT => break,
                 RemovalProgress::Evicting => {}
@@ -142,11 +150,37 @@ impl PlacedOrder {
                     }
                 }
             }
-            if executor.is_interrupted() {
-                return Err(Interrupted).context(INTERRUPTED);
-            }
             sleep(delay).await;
         }
         Ok(Remainder::Machine { failure: Some("the members make no progress".to_owned()) })
     }
+
+    /// Sends `request`, and repeats it while the agent may be restarting. It is not repeated after
+    /// Ctrl-C, or if the command can do without an agent that is gone (`may_be_gone`).
+    async fn call<R: Request<Response: DeserializeOwned>>(
+        &self,
+        executor: &MachineExecutor,
+        request: &R,
+        may_be_gone: bool,
+    ) -> Result<R::Response, ClientError> {
+        let is_repeated = |error: &ClientError| {
+            error.is_temporary()
+                && !(may_be_gone && error.is_agent_gone())
+                && !executor.is_interrupted()
+        };
+        // The time counts from the first failure, because the command may have been suspended.
+        let send = || self.client.call(request);
+        match send().await {
+            Err(error) if is_repeated(&error) => {
+                send.retry(POLL_DELAY.delays_within(ABSENCE_MAX)).when(is_repeated).await
+            }
+            result => result,
+        }
+    }
+}
+
+fn result_unknown(cause: &dyn Display) -> anyhow::Error {
+    anyhow!(ResultUnknown(cause.to_string())).context("watch its removal").with_hint(
+        "run `raptor members` in a minute, and run the command again if the machine is still there",
+    )
 }
