@@ -164,7 +164,7 @@ impl HostProblem {
         }
     }
 
-    fn then(self, step: &str) -> Self {
+    fn then(self, step: impl Into<Remedy>) -> Self {
         Self { problem: self.problem.then(step), ..self }
     }
 
@@ -210,13 +210,13 @@ impl HostCondition<'_> {
                     fix,
                     "kills the agent so that it restarts",
                 )
-                .then(&format!("`{logs}` may say why"))
+                .then(format!("`{logs}` may say why"))
             }
             Self::AgentStopped { last_line, fix, logs } => {
                 let error = last_line.map_or_default(|line| format!("; its log has: {line}"));
                 let message = format!("the agent of {name} is not running{error}");
                 HostProblem::with_fix(Reason::AgentDown, message, fix, "starts it")
-                    .then(&format!("`{logs}` may say why"))
+                    .then(format!("`{logs}` may say why"))
             }
             Self::DiskFull { reported, listing } => {
                 let reason = reported.map_or(Reason::DiskFull, |problem| problem.reason);
@@ -330,7 +330,7 @@ impl HostCondition<'_> {
                 let message = format!("{}, because NAT is on both sides", detour(others));
                 let effect = "asks the routers to forward the port, once the agents have restarted";
                 HostProblem::with_fix(Reason::LinkMissing, message, fix, effect)
-                    .then(&format!("or forward {} there yourself", udp_port(port)))
+                    .then(format!("or forward {} there yourself", udp_port(port)))
                     .warning()
             }
             Self::NoDirectLink { others, port } => {
