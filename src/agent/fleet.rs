@@ -197,7 +197,8 @@ impl FleetController {
             if plan.waits.iter().any(|wait| wait.why == BlockReason::NoDriver) {
                 self.fingerprints.check_soon(now);
             }
-            self.fingerprints.poll(now, &self.context.cluster, runner, is_local);
+            let has_rules = !view.rules.is_empty();
+            self.fingerprints.poll(now, &self.context.cluster, runner, is_local, has_rules);
             for order in self.executor.advance(now, &view, &plan) {
                 tracing::info!(step = ?order.step, "fleet: step started");
                 self.step_events.record_start(order.id, &order.step, &view);

@@ -62,12 +62,16 @@ impl DriverFingerprints {
 
     /// Collects the result of a finished check, and starts a new check if one is due.
     /// `is_local` is `true` if the compute type `local` creates machines on this host.
+    ///
+    /// This member's SSH key is published only if the cluster `has_rules`. Otherwise the member
+    /// creates no machine, and must not get a login on those that a user creates.
     pub(crate) fn poll(
         &mut self,
         now: Moment,
         cluster: &Cluster,
         runner: &StepRunner,
         is_local: bool,
+        has_rules: bool,
     ) {
         if let Some(Ok(result)) = self.running_check.try_join_next() {
             self.available = result.available;
@@ -83,6 +87,7 @@ impl DriverFingerprints {
             cluster.clone(),
             runner.clone(),
             is_local,
+            has_rules,
             self.available.clone(),
         ));
     }
@@ -94,6 +99,7 @@ async fn check_drivers(
     cluster: Cluster,
     runner: StepRunner,
     is_local: bool,
+    has_rules: bool,
     mut available: AvailableDrivers,
 ) -> FingerprintResult {
     // Only a host that already has local machines may create more of them.
@@ -118,7 +124,9 @@ async fn check_drivers(
     while let Some((name, scope)) = results.next().await {
         let is_unchanged = match scope {
             Some(scope) => {
-                is_published &= runner.publish_ssh_key(name).await;
+                if has_rules {
+                    is_published &= runner.publish_ssh_key(name).await;
+                }
                 available.insert(name.clone(), scope.clone()) == Some(scope)
             }
             None => available.remove(name.as_str()).is_none(),

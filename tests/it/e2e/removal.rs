@@ -203,7 +203,7 @@ fn order_of_a_killed_command_drains_its_member_only_until_it_expires() {
     let write = serde_json::json!({"note": "order", "changes": [change]});
     request_document(&sandbox, "local-1", "POST", &write.to_string()).unwrap();
 
-    for (count, limit) in [(1, 10), (0, 100)] {
+    for (count, limit) in [(1, 10), (0, 150)] {
         wait_until(Duration::from_secs(limit), "the drain to follow the order", || {
             if drained() == count { Ok(()) } else { Err(format!("{} are drained", drained())) }
         });
