@@ -285,13 +285,25 @@ impl ServiceWrite {
         let record = deployed_record(client, &self.app).await?;
         let services = record.current_specs().filter_map(|spec| spec.services.get(&self.service));
         let watch_time = services.map(min_ready_time).max().unwrap_or(Duration::ZERO);
-        wait_for_app(client, &self.app, interrupt, watch_time, |app| {
+        let holds = |app: Option<&AppStatus>| {
             let mut reports = app.iter().flat_map(|app| &app.services);
             let report = reports.find(|report| report.service == self.service);
-            let holds = report.is_some_and(|report| readiness.holds_in(&self.readiness(report)));
-            if holds { None } else { Some(()) }
+            report.is_some_and(|report| readiness.holds_in(&self.readiness(report)))
+        };
+        let has_changed = |app: Option<&AppStatus>| if holds(app) { None } else { Some(()) };
+        let watched = wait_for_app(client, &self.app, interrupt, watch_time, has_changed).await?;
+        if !matches!(watched, WaitOutcome::TimedOut) {
+            return Ok(watched);
+        }
+
+        // An agent that hangs reports no change either, so only a new response confirms the state.
+        let confirming =
+            wait_for_app(client, &self.app, interrupt, CHANGE_TIMEOUT, |app| Some(holds(app)));
+        Ok(match confirming.await? {
+            WaitOutcome::Done(true) => WaitOutcome::TimedOut,
+            WaitOutcome::Done(false) | WaitOutcome::TimedOut => WaitOutcome::Done(()),
+            WaitOutcome::Interrupted => WaitOutcome::Interrupted,
         })
-        .await
     }
 
     /// Records in the journal that the change has failed, and returns the error for that.
