@@ -14,11 +14,12 @@ use rand::{RngExt as _, SeedableRng as _};
 use raptor::cli::embedded::{self, EmbeddedEnvironment, Output};
 use raptor_agent::daemon::AgentFailure;
 use raptor_agent::host::HostEvent;
-use raptor_api::{AdmitRequest, ApiClient, WriteRequest};
+use raptor_api::{AdmitRequest, AgentError, ApiClient, ClientError, WriteRequest};
 use raptor_machines::initialise::{adopt, initialise, load_key_and_machine_file};
 use raptor_machines::machine_file::{AgentInitRequest, MachineDescription, NewCluster};
 use raptor_model::{FieldChange, NodeId, Role, TaskSpec};
 use raptor_planner::fields;
+use raptor_sys::retry::{Backoff, Retryable as _};
 use raptor_sys::simulation::run_with;
 
 use crate::agent::Agent;
@@ -228,7 +229,15 @@ impl World {
         let path = fields::member(self.id(index)).path().join("has_engine");
         let changes = vec![FieldChange::Set { path, value: true.into() }];
         let request = WriteRequest { note: "note a container engine".to_owned(), changes };
-        if let Err(error) = self.ask(index, async move |api| api.write_document(&request).await)? {
+        // A member that has just joined may still wait for the document.
+        let write = async move |api: ApiClient| {
+            let delays = Backoff::constant(Duration::from_millis(100));
+            (|| api.write_document(&request))
+                .retry(delays.delays_within(Duration::from_secs(3)))
+                .when(|error| matches!(error, ClientError::Rejected(AgentError::Unavailable(_))))
+                .await
+        };
+        if let Err(error) = self.ask(index, write)? {
             self.miss(format!("the engine is not recorded: {error}"));
         }
         Ok(())

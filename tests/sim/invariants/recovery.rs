@@ -440,13 +440,20 @@ fn remedy(world: &World, problem: &Problem) -> Vec<Operation> {
         )
     };
 
+    let last_command =
+        world.commands.iter().rfind(|command| command.operation != Operation::Status);
+    let last_output = last_command.and_then(|command| command.output.as_ref());
+
+    // `volume create` asks before it gives up a volume whose last copy is on a dead member.
+    if let Some(creation) = find("volume create")
+        && last_output.is_some_and(|output| output.stderr.contains("give up the volume"))
+    {
+        return vec![paste(&format!("{creation} --allow-missing-data").as_str())];
+    }
+
     // `prune` names the data of a dead member that it would give up, and prints how to consent.
     if find("prune").is_some()
-        && let Some(output) = world
-            .commands
-            .iter()
-            .rfind(|command| command.operation != Operation::Status)
-            .and_then(|command| command.output.as_ref())
+        && let Some(output) = last_output
         && let Some(consent) =
             commands_in(&output.stderr).iter().find(|command| command.starts_with("prune --force"))
     {
