@@ -32,6 +32,9 @@ use crate::session::Session;
 
 const UNDO_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The most that a hung agent takes away from the time for which new tasks are watched.
+const WATCH_SLICE: Duration = Duration::from_secs(1);
+
 /// A service together with the app that it belongs to.
 pub type AppService<'s> = (&'s AppStatus, &'s ServiceReport);
 
@@ -290,20 +293,31 @@ impl ServiceWrite {
             let report = reports.find(|report| report.service == self.service);
             report.is_some_and(|report| readiness.holds_in(&self.readiness(report)))
         };
-        let has_changed = |app: Option<&AppStatus>| if holds(app) { None } else { Some(()) };
-        let watched = wait_for_app(client, &self.app, interrupt, watch_time, has_changed).await?;
-        if !matches!(watched, WaitOutcome::TimedOut) {
-            return Ok(watched);
-        }
 
-        // An agent that hangs reports no change either, so only a new response confirms the state.
-        let confirming =
-            wait_for_app(client, &self.app, interrupt, CHANGE_TIMEOUT, |app| Some(holds(app)));
-        Ok(match confirming.await? {
-            WaitOutcome::Done(true) => WaitOutcome::TimedOut,
-            WaitOutcome::Done(false) | WaitOutcome::TimedOut => WaitOutcome::Done(()),
-            WaitOutcome::Interrupted => WaitOutcome::Interrupted,
-        })
+        // An agent that hangs reports no change either. So the time counts in slices, and each slice
+        // ends with a new response.
+        let mut left = watch_time;
+        while !left.is_zero() {
+            let slice = left.min(WATCH_SLICE);
+            left -= slice;
+
+            let change = |app: Option<&AppStatus>| if holds(app) { None } else { Some(()) };
+            let watched = wait_for_app(client, &self.app, interrupt, slice, change).await?;
+            if !matches!(watched, WaitOutcome::TimedOut) {
+                return Ok(watched);
+            }
+
+            let confirming =
+                wait_for_app(client, &self.app, interrupt, CHANGE_TIMEOUT, |app| Some(holds(app)));
+            match confirming.await? {
+                WaitOutcome::Done(true) => {}
+                WaitOutcome::Done(false) | WaitOutcome::TimedOut => {
+                    return Ok(WaitOutcome::Done(()));
+                }
+                WaitOutcome::Interrupted => return Ok(WaitOutcome::Interrupted),
+            }
+        }
+        Ok(WaitOutcome::TimedOut)
     }
 
     /// Records in the journal that the change has failed, and returns the error for that.
