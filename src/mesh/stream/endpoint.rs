@@ -74,9 +74,9 @@ pub enum Lane {
 /// This machine's QUIC endpoint. Clones share the endpoint, which closes when the last clone is
 /// dropped.
 ///
-/// A connection to a machine is reused until it is idle for too long. After the peer has restarted,
-/// the old connection fails on its first use ([`quinn::ConnectionError::Reset`]), and the next
-/// [`connect`](Self::connect) opens a new connection.
+/// A connection to a machine is reused until shortly before its idle timeout. After the peer has
+/// restarted, the old connection fails on its first use ([`quinn::ConnectionError::Reset`]), and the
+/// next [`connect`](Self::connect) opens a new connection.
 ///
 /// Only the side that connected opens streams, and all streams are bidirectional. Hold a
 /// [`KeepAlive`] while waiting for longer than the idle timeout.
@@ -91,6 +91,7 @@ struct Inner {
     identity: TlsIdentity,
     trust: Arc<dyn TrustPolicy>,
     handshake_limit: Duration,
+    idle_limit: Duration,
     /// The transport settings for outgoing connections, indexed by [`Lane`].
     dialler_transports: [Arc<TransportConfig>; 2],
     connections: Arc<PeerConnections>,
@@ -165,6 +166,7 @@ impl StreamEndpoint {
             identity,
             trust,
             handshake_limit: settings.handshake_limit,
+            idle_limit: settings.idle_limit,
             dialler_transports: [
                 transport_of(Side::Dialler(Lane::Cluster), settings.idle_limit)?,
                 transport_of(Side::Dialler(Lane::Services), settings.idle_limit)?,
@@ -258,6 +260,7 @@ impl StreamEndpoint {
             dial.clone(),
             Arc::clone(&inner.connections),
             Arc::clone(&inner.trust),
+            inner.idle_limit,
         ));
         dial
     }
@@ -270,6 +273,7 @@ async fn watch_dial(
     dial: ConnectionAttempt,
     connections: Arc<PeerConnections>,
     trust: Arc<dyn TrustPolicy>,
+    idle_limit: Duration,
 ) {
     if let Ok(connection) = dial.await {
         // A machine that was evicted during the handshake had no connection to close yet, so check
@@ -277,9 +281,31 @@ async fn watch_dial(
         if !trust.is_trusted(node) {
             close(&connection, CloseCode::Untrusted);
         }
-        connection.closed().await;
+
+        // The peer's idle timer runs ahead of ours by the latency, so a request that left in the
+        // last moment would find the connection gone.
+        tokio::select! {
+            _ = connection.closed() => {}
+            () = wait_until_nearly_expired(&connection, idle_limit) => {
+                connections.retire(node, &connection);
+                connection.closed().await;
+            }
+        }
     }
     connections.prune(node);
+}
+
+/// Returns once `connection` has received nothing for between 80% and 90% of `idle_limit`. Quinn
+/// does not expose its idle timer, so this samples the number of received packets.
+async fn wait_until_nearly_expired(connection: &Connection, idle_limit: Duration) {
+    let count_received = || connection.stats().udp_rx.datagrams;
+    let mut received = count_received();
+    let mut silent_tenths = 0;
+    while silent_tenths < 8 {
+        tokio::time::sleep(idle_limit / 10).await;
+        let previous = std::mem::replace(&mut received, count_received());
+        silent_tenths = if received == previous { silent_tenths + 1 } else { 0 };
+    }
 }
 
 #[derive(Clone)]
@@ -442,6 +468,25 @@ impl Peer {
         self.replaced.retain(|connection| connection.close_reason().is_none());
     }
 
+    /// Stops using the outgoing connections that `is_selected` accepts for new streams.
+    fn retire(&mut self, is_selected: impl Fn(&Connection) -> bool) {
+        self.prune();
+        for dial in &mut self.dials {
+            let Some(Ok(connection)) = dial.as_ref().and_then(|dial| dial.peek().cloned()) else {
+                continue;
+            };
+            if !is_selected(&connection) {
+                continue;
+            }
+
+            *dial = None;
+            if self.replaced.len() >= ACCEPTED_MAX {
+                close(&self.replaced.remove(0), CloseCode::Dropped);
+            }
+            self.replaced.push(connection);
+        }
+    }
+
     fn close(&self, closing: CloseCode) {
         let dialled = self.dials.iter().flatten().filter_map(|dial| dial.peek()?.as_ref().ok());
         for connection in dialled.chain(&self.replaced).chain(&self.accepted) {
@@ -484,19 +529,15 @@ impl PeerConnections {
     /// Makes the next [`Self::dial`] open a new connection to `node`. The streams of the old
     /// connection continue.
     pub(super) fn force_reconnect(&self, node: NodeId) {
-        let mut peers = self.lock();
-        let Some(peer) = peers.get_mut(&node) else { return };
-        peer.prune();
-        for dial in &mut peer.dials {
-            let Some(Ok(connection)) = dial.as_ref().and_then(|dial| dial.peek().cloned()) else {
-                continue;
-            };
+        if let Some(peer) = self.lock().get_mut(&node) {
+            peer.retire(|_| true);
+        }
+    }
 
-            *dial = None;
-            if peer.replaced.len() >= ACCEPTED_MAX {
-                close(&peer.replaced.remove(0), CloseCode::Dropped);
-            }
-            peer.replaced.push(connection);
+    /// Like [`Self::force_reconnect`], but affects only `connection`.
+    fn retire(&self, node: NodeId, connection: &Connection) {
+        if let Some(peer) = self.lock().get_mut(&node) {
+            peer.retire(|current| current.stable_id() == connection.stable_id());
         }
     }
 

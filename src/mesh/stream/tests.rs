@@ -232,6 +232,30 @@ async fn idle_connection_is_closed_unless_it_is_kept_alive() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn request_succeeds_after_any_idle_time_near_the_timeout() {
+    let network = Network::default();
+    let (client, server, _) = pair(&network);
+    for idle_ms in 29_950..30_050 {
+        let connection = client.streams.connect(server.node).await.unwrap();
+        assert!(request(&connection, b"ping").await.is_some(), "after {} ms", idle_ms - 1);
+        tokio::time::sleep(Duration::from_millis(idle_ms)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn connection_in_use_is_reused() {
+    let network = Network::default();
+    let (client, server, _) = pair(&network);
+    let first = client.streams.connect(server.node).await.unwrap();
+    for _ in 0..10 {
+        tokio::time::sleep(Duration::from_secs(23)).await;
+        let connection = client.streams.connect(server.node).await.unwrap();
+        assert_eq!(connection.stable_id(), first.stable_id());
+        assert!(request(&connection, b"ping").await.is_some());
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn peer_can_reconnect_after_its_connection_was_closed() {
     let network = Network::default();
     let (client, server, _) = pair(&network);
