@@ -330,14 +330,20 @@ impl Container {
         });
     }
 
-    /// Freezes the container's processes. The kernel still responds to network packets.
+    /// Stops the container's processes. The kernel still responds to network packets.
+    ///
+    /// This uses signals, because `docker pause` fails with cgroup v1 if a process is busy in the
+    /// kernel for too long.
     pub fn pause(&self) {
-        docker(&["pause", &self.id]);
+        // Inside the container, no signal can stop process 1.
+        docker(&["kill", "--signal", "STOP", &self.id]);
+        self.sh("kill -STOP -1");
     }
 
     /// Resumes the processes after [`Self::pause`].
     pub fn unpause(&self) {
-        docker(&["unpause", &self.id]);
+        self.sh("kill -CONT -1");
+        docker(&["kill", "--signal", "CONT", &self.id]);
     }
 
     /// Copies a file into the container, and makes it executable.
