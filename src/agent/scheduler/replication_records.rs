@@ -87,7 +87,7 @@ pub(super) fn standby_changes(
         {
             unfit.extend(own.too_small.keys());
         }
-        let chosen = choose_standbys((group, &current), view, members, &unfit);
+        let chosen = choose_standbys(group, &current, view, members, &unfit);
         // An empty set is recorded too, because `status` warns only once the choice has been made.
         if record.ownership.standbys.get(&group.owner) != Some(&chosen) {
             changes.push(OwnershipFields(app).standbys().entry(&group.owner).set(&chosen));
@@ -95,8 +95,7 @@ pub(super) fn standby_changes(
 
         if may_fail_over(record) {
             let current = record.ownership.grantors.get(&group.owner).copied();
-            if let Some(chosen) = choose_grantors((group, &chosen, current), view, members, &absent)
-            {
+            if let Some(chosen) = choose_grantors(group, &chosen, current, view, members, &absent) {
                 grantors.insert(group.owner, chosen);
             }
         }
@@ -287,8 +286,7 @@ pub(super) fn assess_copies(
         );
     }
 
-    let (mut statuses, mut problems) =
-        replication::assess_replication((app, record), &members, now);
+    let (mut statuses, mut problems) = replication::assess_replication(app, record, &members, now);
     problems.extend(replication::assess_protection(
         app,
         record,

@@ -272,7 +272,7 @@ impl TaskRunner {
         let is_here = |apps: &AppRecords| {
             let record = apps.get(app);
             !record.is_some_and(|record| {
-                has_volume_moved_away((app, record), (&service, &names), me)
+                has_volume_moved_away(app, record, &service, &names, me)
                     || notice().is_some_and(|notice| notice.reveals_lost_data(&self.id, record))
             })
         };

@@ -183,7 +183,7 @@ async fn choose_plan(
         }) && from.is_none()
             && target.is_none_or(|node| node == owner.id)
         {
-            resumption = Some(plan_recovery_in_place((app, &apps[app]), owner));
+            resumption = Some(plan_recovery_in_place(app, &apps[app], owner));
         }
     }
 
@@ -199,7 +199,7 @@ async fn choose_plan(
     }
 
     let plan_for =
-        |target| plan_recovery((&affected, name), (members, target), repositories, is_missing);
+        |target| plan_recovery(&affected, name, members, target, repositories, is_missing);
     let preferred = plan_for(*target).map_err(|error| AgentError::Conflict(error.to_string()))?;
     if preferred.owner == preferred.previous_owner {
         return Ok(preferred);

@@ -59,7 +59,7 @@ pub fn tenure(record: &AppRecord, owner: NodeId) -> OwnerTenure {
 
 /// Returns the terms of the lease that `owner` should have, or `None` if it should have no lease
 /// for this app.
-pub fn lease_terms((app, record): (&AppName, &AppRecord), owner: NodeId) -> Option<LeaseTerms> {
+pub fn lease_terms(app: &AppName, record: &AppRecord, owner: NodeId) -> Option<LeaseTerms> {
     let grantors = *record.ownership.grantors.get(&owner)?;
     let failover_ms = effective_failover_ms(record)?;
     volume_group(app, record, owner)?;
@@ -136,7 +136,8 @@ pub fn shared_volume_obstacle(apps: &AppRecords, app: &AppName, owner: NodeId) -
 /// Returns whether `repositories` had a complete and recent copy of each volume when the owner
 /// became unreachable.
 pub fn has_fresh_copies(
-    (record, group): (&AppRecord, &VolumeGroup),
+    record: &AppRecord,
+    group: &VolumeGroup,
     repositories: &[RepositoryReport],
     silent_since: Timestamp,
 ) -> bool {

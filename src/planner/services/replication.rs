@@ -221,8 +221,10 @@ pub fn current_epoch(record: &AppRecord, volume: &AppVolume) -> u64 {
 ///
 /// `names` are the volumes that the service's task on `node` mounts.
 pub fn has_volume_moved_away(
-    (app, record): (&AppName, &AppRecord),
-    (service, names): (&ServiceName, &[String]),
+    app: &AppName,
+    record: &AppRecord,
+    service: &ServiceName,
+    names: &[String],
     node: NodeId,
 ) -> bool {
     record.data.histories.values().any(|history| history.generations.len() > 1)

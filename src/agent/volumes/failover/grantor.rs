@@ -205,7 +205,7 @@ impl GrantedLeases {
         };
 
         let silent_since = wall_clock().before(silence).max(known.heard_at);
-        if !has_fresh_copies((record, &group), &repositories, silent_since) {
+        if !has_fresh_copies(record, &group, &repositories, silent_since) {
             return reject(
                 "its standby had no recent copy of each volume when its owner became unreachable",
             );
@@ -341,7 +341,7 @@ fn decides_failover(
     record: Option<GrantorRecord>,
     me: NodeId,
 ) -> bool {
-    lease_terms((&id.app, app), id.owner).is_some_and(|terms| terms.grantors.witness == me)
+    lease_terms(&id.app, app, id.owner).is_some_and(|terms| terms.grantors.witness == me)
         || record.is_some_and(|record| is_revocation_unfinished(id, app, record, me))
 }
 
@@ -382,7 +382,7 @@ async fn watch_owner(agent: VolumeContext, id: RepositoryId) -> RepositoryId {
             let _ = granted.change(&id, GrantorRecord::reinstated).await;
         }
 
-        let Some(terms) = lease_terms((&id.app, app), id.owner) else { continue };
+        let Some(terms) = lease_terms(&id.app, app, id.owner) else { continue };
         if terms.grantors.witness != me || !is_unreachable || Instant::now() < retry_at {
             continue;
         }

@@ -110,7 +110,7 @@ fn read_record(agent: &VolumeContext, app: &AppName) -> LeaseHolderRecord {
         Err(_) => {
             let apps = agent.cluster.apps();
             let terms =
-                apps.get(app).and_then(|record| lease_terms((app, record), agent.cluster.me()));
+                apps.get(app).and_then(|record| lease_terms(app, record, agent.cluster.me()));
             LeaseHolderRecord { serial: 0, terms }
         }
     }
@@ -366,7 +366,7 @@ impl LeaseKeeper {
         }
 
         // Release the lease of an evicted grantor at once, without waiting for a coordinator.
-        let wanted = lease_terms((&self.app, record), me)
+        let wanted = lease_terms(&self.app, record, me)
             .filter(|terms| !terms.grantors.all().any(is_removed));
         let obstacle = if wanted.is_some() { self.obstacle(&apps) } else { None };
         let wanted = if self.shared.is_suspended() || obstacle.is_some() { None } else { wanted };

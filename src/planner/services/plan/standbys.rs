@@ -22,7 +22,8 @@ pub(crate) const ZONE_LABEL: &str = "zone";
 /// even its own. A stand-in keeps no copies for others. Nothing changes while the owner is
 /// unreachable.
 pub fn choose_standbys(
-    (group, current): (&VolumeGroup, &BTreeSet<NodeId>),
+    group: &VolumeGroup,
+    current: &BTreeSet<NodeId>,
     view: &AppView,
     members: &MemberViews,
     unfit: &BTreeSet<NodeId>,
@@ -94,7 +95,9 @@ fn can_run(targets: &[&ServiceTarget], node: NodeId, member: &MemberView) -> boo
 /// member. Returns `None` if either is missing. `absent` are the members that have been unreachable
 /// for long. The `current` grantors are kept while the owner is unreachable.
 pub fn choose_grantors(
-    (group, standbys, current): (&VolumeGroup, &BTreeSet<NodeId>, Option<Grantors>),
+    group: &VolumeGroup,
+    standbys: &BTreeSet<NodeId>,
+    current: Option<Grantors>,
     view: &AppView,
     members: &MemberViews,
     absent: &BTreeSet<NodeId>,
@@ -185,7 +188,7 @@ mod tests {
         change: impl Fn(u64, &mut MemberView, &mut ServiceTarget),
     ) -> Vec<u64> {
         let (group, view, members) = cluster(count, change);
-        let chosen = choose_standbys((&group, &nodes(current)), &view, &members, &nodes(unfit));
+        let chosen = choose_standbys(&group, &nodes(current), &view, &members, &nodes(unfit));
         (1..=count).filter(|number| chosen.contains(&node(*number))).collect()
     }
 
@@ -193,7 +196,7 @@ mod tests {
     fn witness_is_a_third_full_member_and_stays_until_it_has_been_away_for_long() {
         let pair = |witness| Some(Grantors { standby: node(2), witness: node(witness) });
         let choose = |(group, view, members), current, absent: &[u64]| {
-            choose_grantors((&group, &nodes(&[2]), current), &view, &members, &nodes(absent))
+            choose_grantors(&group, &nodes(&[2]), current, &view, &members, &nodes(absent))
         };
         let without = |dead| cluster(4, move |number, member, _| member.is_alive = number != dead);
         assert_eq!(choose(without(3), None, &[]), pair(4));
@@ -218,7 +221,7 @@ mod tests {
             members.get_mut(&node(3)).unwrap().host = node(host);
             let current = Some(Grantors { standby: node(2), witness: node(3) });
             let chosen =
-                choose_grantors((&group, &nodes(&[2]), current), &view, &members, &nodes(&[]));
+                choose_grantors(&group, &nodes(&[2]), current, &view, &members, &nodes(&[]));
             assert_eq!(chosen.unwrap().witness, node(4));
         }
     }
@@ -230,12 +233,12 @@ mod tests {
         });
         members.get_mut(&node(2)).unwrap().host = node(1);
 
-        let chosen = choose_standbys((&group, &nodes(&[2])), &view, &members, &nodes(&[]));
+        let chosen = choose_standbys(&group, &nodes(&[2]), &view, &members, &nodes(&[]));
 
         assert_eq!(chosen, nodes(&[3]));
 
         let too_small = nodes(&[3]);
-        assert_eq!(choose_standbys((&group, &chosen), &view, &members, &too_small), chosen);
+        assert_eq!(choose_standbys(&group, &chosen, &view, &members, &too_small), chosen);
     }
 
     #[test]

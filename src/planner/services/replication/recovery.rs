@@ -213,8 +213,10 @@ pub enum RecoveryError {
 ///
 /// Fails if the volume needs no recovery, has no reachable copy, or has no member to go to.
 pub fn plan_recovery(
-    (apps, name): (&AppRecords, &str),
-    (members, wanted): (&[MemberAttributes], Option<NodeId>),
+    apps: &AppRecords,
+    name: &str,
+    members: &[MemberAttributes],
+    wanted: Option<NodeId>,
     repositories: &[RepositoryReport],
     is_missing: bool,
 ) -> Result<RecoveryPlan, RecoveryError> {
@@ -393,7 +395,8 @@ fn name_conflict(
 /// Plans a recovery that leaves the data on `owner`. This lets the owner run its tasks again when
 /// no member renews its lease.
 pub fn plan_recovery_in_place(
-    (app, record): (&AppName, &AppRecord),
+    app: &AppName,
+    record: &AppRecord,
     owner: &MemberAttributes,
 ) -> RecoveryPlan {
     let mut all = volumes_of(app, record);

@@ -47,7 +47,8 @@ struct Assessment<'a> {
 /// Returns the replication status of each replicated volume of an app, and the problems to show to
 /// the user.
 pub fn assess_replication(
-    (app, record): (&AppName, &AppRecord),
+    app: &AppName,
+    record: &AppRecord,
     members: &BTreeMap<NodeId, MemberWithCopyReport<'_>>,
     now: Timestamp,
 ) -> (Vec<VolumeProtectionStatus>, Vec<Problem>) {

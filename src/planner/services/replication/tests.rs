@@ -153,7 +153,7 @@ fn volume_that_was_deleted_since_its_snapshots_is_restored_and_not_recovered() {
     let members = [member(1, Role::Full), member(2, Role::Full)];
 
     let error = |members| {
-        let plan = plan_recovery((&apps, "shop_db"), (members, None), &repositories, true);
+        let plan = plan_recovery(&apps, "shop_db", members, None, &repositories, true);
         plan.unwrap_err().to_string()
     };
 
@@ -166,7 +166,7 @@ fn uncopied_volume_whose_member_has_left_has_a_remedy() {
     let mut record = shop();
     record.owners.retain(|key, _| key.as_str() == "shop_cache");
 
-    let (_, problems) = assess_replication((&"shop".into(), &record), &BTreeMap::new(), at(1));
+    let (_, problems) = assess_replication(&"shop".into(), &record, &BTreeMap::new(), at(1));
 
     let [problem] = &problems[..] else { panic!("{problems:?}") };
     assert!(
@@ -251,8 +251,10 @@ fn kept_volume_gets_a_new_copy_once_its_standby_is_lost() {
 fn only_the_latest_owner_starts_a_task_with_a_volume_that_has_changed_hands() {
     let is_refused = |record: &AppRecord, name: &str, number| {
         has_volume_moved_away(
-            (&"shop".into(), record),
-            (&"db".into(), &[name.to_owned()]),
+            &"shop".into(),
+            record,
+            &"db".into(),
+            &[name.to_owned()],
             node(number),
         )
     };
@@ -332,8 +334,10 @@ fn recovery_takes_copies_empties_caches_and_names_what_stays_behind() {
     let plan =
         |count: usize, wanted: Option<u64>, repositories: &[RepositoryReport], is_missing| {
             plan_recovery(
-                (&apps, "shop_db"),
-                (&members[..count], wanted.map(node)),
+                &apps,
+                "shop_db",
+                &members[..count],
+                wanted.map(node),
                 repositories,
                 is_missing,
             )
@@ -343,7 +347,7 @@ fn recovery_takes_copies_empties_caches_and_names_what_stays_behind() {
         found.volumes.iter().map(|volume| (volume.name.as_str(), volume.copy.is_some())).collect();
     assert_eq!((found.owner, copies), (node(2), vec![("shop_db", true), ("shop_cache", false)]));
     assert_eq!(found.stranded, ["/srv".to_owned(), "photos".to_owned()].into());
-    let by_name = |name| plan_recovery((&apps, name), (&members[..3], None), &repositories, false);
+    let by_name = |name| plan_recovery(&apps, name, &members[..3], None, &repositories, false);
     assert_eq!((by_name("shop_cache"), by_name("photos").is_err()), (Ok(found), true));
     assert_eq!(plan(3, Some(3), &repositories, false).unwrap().owner, node(3));
     assert!(plan(3, Some(4), &repositories, false).unwrap_err().to_string().contains("worker"));
@@ -398,7 +402,7 @@ fn problems(
             },
         ),
     ];
-    let (_, problems) = assess_replication((&"shop".into(), &shop()), &members.into(), at(minute));
+    let (_, problems) = assess_replication(&"shop".into(), &shop(), &members.into(), at(minute));
     problems.iter().map(|problem| format!("{:?}: {problem}", problem.severity)).collect()
 }
 
@@ -408,7 +412,7 @@ fn unreachable_standby_is_suggested_before_an_empty_volume() {
     let dead = |name| MemberWithCopyReport { name, report: None, unreachable_since: Some(at(7)) };
     let members = [(node(1), dead(&names[0])), (node(2), dead(&names[1]))];
 
-    let (_, problems) = assess_replication((&"shop".into(), &shop()), &members.into(), at(8));
+    let (_, problems) = assess_replication(&"shop".into(), &shop(), &members.into(), at(8));
     let expected = "bring back b, which should have a copy of shop_db; as a last resort, run `raptor volume create";
     assert!(problems[0].remedy.to_string().contains(expected), "{problems:?}");
 }
@@ -534,7 +538,7 @@ fn copy_on_the_host_of_the_owner_is_no_protection() {
             },
         ),
     ]);
-    let (mut statuses, _) = assess_replication((&"shop".into(), &shop()), &members, at(5));
+    let (mut statuses, _) = assess_replication(&"shop".into(), &shop(), &members, at(5));
     let mut host_groups = HostGroups::default();
 
     assert_eq!(
@@ -582,7 +586,7 @@ fn worker_cannot_report_unsaved_writes_of_an_app_that_it_never_owned() {
         MemberWithCopyReport { name: &name, report: Some(&report), unreachable_since: None };
 
     let (_, problems) =
-        assess_replication((&"shop".into(), &shop()), &[(node(9), worker)].into(), at(1));
+        assess_replication(&"shop".into(), &shop(), &[(node(9), worker)].into(), at(1));
 
     assert!(problems.iter().all(|problem| !problem.to_string().contains("forged")), "{problems:?}");
 }
@@ -606,7 +610,7 @@ fn restarted_owner_does_not_say_that_a_silent_standby_has_no_copy() {
             MemberWithCopyReport { name: &names[1], report: None, unreachable_since: Some(at(0)) },
         ),
     ];
-    let (_, problems) = assess_replication((&"shop".into(), &shop()), &members.into(), at(1));
+    let (_, problems) = assess_replication(&"shop".into(), &shop(), &members.into(), at(1));
     assert!(
         problems[0].to_string().contains("the age of the copy on b is unknown"),
         "{problems:?}"
@@ -706,8 +710,7 @@ fn shared_volume_is_recovered_once_and_from_its_newest_copy() {
     let members = [member(2, Role::Full), member(3, Role::Full)];
     let plan = |own: AppRecord| {
         let apps = [("blog".into(), other.clone().into()), ("shop".into(), own.into())].into();
-        let plan =
-            plan_recovery((&apps, "shop_db"), (&members, None), &repositories, false).unwrap();
+        let plan = plan_recovery(&apps, "shop_db", &members, None, &repositories, false).unwrap();
         (
             plan.owner,
             plan.volumes[0].copy.clone().map(|(_, _, snapshot)| snapshot.id),
@@ -728,8 +731,7 @@ fn recovery_avoids_a_different_volume_of_the_same_name() {
         [("shop".into(), shop().into()), ("stage".into(), stage.into())].into();
     let repositories = [repository(1, 2, vec![snapshot(4, 0)])];
     let members = [member(2, Role::Full), member(3, Role::Full)];
-    let recover =
-        |wanted| plan_recovery((&apps, "shop_db"), (&members, wanted), &repositories, false);
+    let recover = |wanted| plan_recovery(&apps, "shop_db", &members, wanted, &repositories, false);
 
     let plan = recover(None).unwrap();
     assert_eq!(plan.owner, node(3));
@@ -750,8 +752,7 @@ fn recovery_avoids_a_former_owner_with_a_leftover() {
     let apps: AppRecords = [("shop".into(), recovered(&[(1, 1, 2)]).into())].into();
     let repositories = [repository(2, 1, vec![snapshot(4, 1)])];
     let members = [member(1, Role::Full), member(3, Role::Full)];
-    let recover =
-        |wanted| plan_recovery((&apps, "shop_db"), (&members, wanted), &repositories, false);
+    let recover = |wanted| plan_recovery(&apps, "shop_db", &members, wanted, &repositories, false);
 
     assert_eq!(recover(None).unwrap().owner, node(3));
     assert_eq!(recover(Some(node(1))).unwrap().owner, node(1));
@@ -855,7 +856,7 @@ fn switching_failover_off_stops_no_task_before_the_lease_is_released() {
 #[test]
 fn failover_needs_silence_and_a_fresh_copy() {
     let record = shop_that_fails_over();
-    let terms = lease_terms((&"shop".into(), &record), node(1)).unwrap();
+    let terms = lease_terms(&"shop".into(), &record, node(1)).unwrap();
     let plan = |silent: u32, standby: u32| {
         let owner = UnreachableOwner {
             lease: Some(Lease { serial: 1, terms }),
@@ -869,10 +870,10 @@ fn failover_needs_silence_and_a_fresh_copy() {
     let group = &volume_groups(&"shop".into(), &record)[0];
     let repositories = [repository(1, 2, vec![snapshot(4, 0)])];
     assert_eq!(
-        [19, 20].map(|minute| has_fresh_copies((&record, group), &repositories, at(minute))),
+        [19, 20].map(|minute| has_fresh_copies(&record, group, &repositories, at(minute))),
         [true, false]
     );
-    assert!(!has_fresh_copies((&record, group), &[], at(4)));
+    assert!(!has_fresh_copies(&record, group, &[], at(4)));
     let mut apps = AppRecords::from([("shop".into(), record.clone().into())]);
     assert_eq!(shared_volume_obstacle(&apps, &"shop".into(), node(1)), None);
     // The other app uses the same names for its volumes.
@@ -915,7 +916,7 @@ fn status_says_whether_a_volume_would_fail_over_and_why_not() {
             )
         });
         let (volumes, problems) =
-            assess_replication((&"shop".into(), &record), &members.collect(), at(8));
+            assess_replication(&"shop".into(), &record, &members.collect(), at(8));
         let problems: Vec<String> = problems.iter().map(ToString::to_string).collect();
         (volumes[0].failover.as_ref().unwrap().is_ready, problems.concat())
     };
@@ -950,7 +951,8 @@ fn incomplete_copy_allows_no_failover() {
     let record = shop();
     let group = &volume_groups(&"shop".into(), &record)[0];
     assert!(!has_fresh_copies(
-        (&record, group),
+        &record,
+        group,
         &[repository(1, 2, vec![incomplete_snapshot(4)])],
         at(4)
     ));

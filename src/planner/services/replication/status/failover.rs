@@ -109,7 +109,8 @@ impl Assessment<'_> {
         lease.grantors == Some(grantors)
             && grantors.all().all(|node| lease.granted_by.contains(&node))
             && has_fresh_copies(
-                (self.record, group),
+                self.record,
+                group,
                 &repositories.cloned().collect::<Vec<_>>(),
                 self.now,
             )

@@ -61,7 +61,7 @@ fn status_warns_until_another_host_has_the_moved_data() {
                 MemberWithCopyReport { name: &names[1], report: None, unreachable_since: None },
             ),
         ]);
-        let (mut statuses, _) = assess_replication((&"shop".into(), &moved()), &members, at(5));
+        let (mut statuses, _) = assess_replication(&"shop".into(), &moved(), &members, at(5));
         assess_protection(&"shop".into(), &moved(), &members, &HostGroups::default(), &mut statuses)
     };
 

@@ -68,8 +68,7 @@ fn recovery_takes_each_path_from_its_own_latest_copy() {
     let apps = project(true);
     let members = [member(3, Role::Full)];
     let recover = |repositories: &[RepositoryReport]| {
-        let plan =
-            plan_recovery((&apps, "shop.project"), (&members[..], None), repositories, false);
+        let plan = plan_recovery(&apps, "shop.project", &members[..], None, repositories, false);
         let plan = plan.unwrap();
         let parts = plan.volumes.iter().map(|part| (&part.copy.as_ref().unwrap().2.id, &part.keys));
         let parts: BTreeMap<_, _> = parts.collect();
