@@ -28,6 +28,9 @@ use crate::{
 /// The timeout for a command that [`ApiClient::run_on_member`] runs, in milliseconds.
 const RUN_TIMEOUT_MS: u64 = 10_000;
 
+/// How long a waiting command tolerates an unreachable agent, which may be restarting or upgrading.
+pub const AGENT_OUTAGE_MAX: Duration = Duration::from_secs(30);
+
 /// The delay before [`ApiClient::watch_apps_until`] retries a failed request.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 

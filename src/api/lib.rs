@@ -45,7 +45,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 pub use apps::{
     CertificateStatus, CommandRequest, LogRecord, LogsRequest, PlanRequest, TaskCommand,
 };
-pub use client::{ApiClient, UpgradedStream};
+pub use client::{AGENT_OUTAGE_MAX, ApiClient, UpgradedStream};
 pub use controllers::{ControllerRun, ControllerStatus};
 pub use error::{AgentError, ClientError};
 pub use find_member::find_member;

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use crate::apps::readiness::{Readiness, WatchedTasks};
 use crate::apps::unreachable::UnconfirmedMembers;
 use crate::apps::waiting::{
-    CHANGE_TIMEOUT, WaitOutcome, interrupted_error, wait_for_app, wait_while_advancing,
+    CHANGE_TIMEOUT, WaitOutcome, interrupted_error, wait_while_advancing, watch_condition,
 };
 use crate::apps::{check_tasks_known, commands, jobs};
 use crate::confirm::{Consent, Risk, confirm_risks};
@@ -31,9 +31,6 @@ use crate::journal::{self, AuditEvent};
 use crate::session::Session;
 
 const UNDO_POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The most that a hung agent takes away from the time for which new tasks are watched.
-const WATCH_SLICE: Duration = Duration::from_secs(1);
 
 /// A service together with the app that it belongs to.
 pub type AppService<'s> = (&'s AppStatus, &'s ServiceReport);
@@ -144,6 +141,10 @@ impl ServiceWrite {
     /// Polls the document until another command or the coordinator has undone the change, and
     /// returns the error for that. Never returns otherwise.
     async fn wait_until_undone(&self, client: &ApiClient) -> CommandError {
+        let action = match &self.command.change {
+            AppChange::Service { action, .. } if can_be_undone(action) => action,
+            _ => return std::future::pending().await,
+        };
         loop {
             tokio::time::sleep(UNDO_POLL_INTERVAL).await;
             // `wait` handles an unreachable agent and a removed app.
@@ -152,9 +153,7 @@ impl ServiceWrite {
                 continue;
             };
 
-            if let AppChange::Service { action, .. } = &self.command.change
-                && is_undone(action, &self.service, self.was_stopped, &record)
-            {
+            if is_undone(action, &self.service, self.was_stopped, &record) {
                 let note = &self.request.note;
                 return CommandError::user(format!("could not {note}: the change was undone"))
                     .with_hint("run `raptor events --kind deploy` to see why, and `raptor services` to see \
@@ -197,11 +196,11 @@ impl ServiceWrite {
 
             // A service that keeps changing between ready and unready must not hold the command.
             let ready_at = *first_ready_at.get_or_insert_with(Instant::now);
-            match self.watch_for_change(client, report, interrupt).await? {
-                WaitOutcome::TimedOut => break waited,
+            match self.confirm_readiness(client, report, interrupt).await? {
+                WaitOutcome::Done(true) => break waited,
+                WaitOutcome::Done(false) if ready_at.elapsed() < CHANGE_TIMEOUT => {}
+                WaitOutcome::Done(false) | WaitOutcome::TimedOut => break WaitOutcome::TimedOut,
                 WaitOutcome::Interrupted => break WaitOutcome::Interrupted,
-                WaitOutcome::Done(()) if ready_at.elapsed() < CHANGE_TIMEOUT => {}
-                WaitOutcome::Done(()) => break WaitOutcome::TimedOut,
             }
         };
 
@@ -269,20 +268,20 @@ impl ServiceWrite {
         }
     }
 
-    /// Watches the service for as long as a deploy watches a new task. Returns
-    /// [`WaitOutcome::Done`] as soon as the readiness of the report `first` no longer holds.
+    /// Watches the service for as long as a deploy watches a new task, and returns whether the
+    /// readiness of the report `first` has held.
     ///
     /// A program that crashes is often ready for a moment. One that has exited may be about to be
     /// recognised as a job.
-    async fn watch_for_change(
+    async fn confirm_readiness(
         &self,
         client: &ApiClient,
         first: &ServiceReport,
         interrupt: &Interrupt,
-    ) -> Result<WaitOutcome<()>, CommandError> {
+    ) -> Result<WaitOutcome<bool>, CommandError> {
         let readiness = self.readiness(first);
         if readiness == Readiness::Done {
-            return Ok(WaitOutcome::TimedOut);
+            return Ok(WaitOutcome::Done(true));
         }
 
         let record = deployed_record(client, &self.app).await?;
@@ -293,31 +292,7 @@ impl ServiceWrite {
             let report = reports.find(|report| report.service == self.service);
             report.is_some_and(|report| readiness.holds_in(&self.readiness(report)))
         };
-
-        // An agent that hangs reports no change either. So the time counts in slices, and each slice
-        // ends with a new response.
-        let mut left = watch_time;
-        while !left.is_zero() {
-            let slice = left.min(WATCH_SLICE);
-            left -= slice;
-
-            let change = |app: Option<&AppStatus>| if holds(app) { None } else { Some(()) };
-            let watched = wait_for_app(client, &self.app, interrupt, slice, change).await?;
-            if !matches!(watched, WaitOutcome::TimedOut) {
-                return Ok(watched);
-            }
-
-            let confirming =
-                wait_for_app(client, &self.app, interrupt, CHANGE_TIMEOUT, |app| Some(holds(app)));
-            match confirming.await? {
-                WaitOutcome::Done(true) => {}
-                WaitOutcome::Done(false) | WaitOutcome::TimedOut => {
-                    return Ok(WaitOutcome::Done(()));
-                }
-                WaitOutcome::Interrupted => return Ok(WaitOutcome::Interrupted),
-            }
-        }
-        Ok(WaitOutcome::TimedOut)
+        watch_condition(client, &self.app, interrupt, watch_time, holds).await
     }
 
     /// Records in the journal that the change has failed, and returns the error for that.
@@ -332,6 +307,11 @@ impl ServiceWrite {
         let hint = format!("see `raptor status` and `raptor logs {}/{}`", self.app, self.service);
         CommandError::user(message).with_hint(hint)
     }
+}
+
+/// Returns whether `action` writes a state, and not a request that is carried out once.
+fn can_be_undone(action: &ServiceAction) -> bool {
+    !matches!(action, ServiceAction::Restart { .. } | ServiceAction::Run { .. })
 }
 
 /// Returns whether `record` no longer asks for what `action` has written.

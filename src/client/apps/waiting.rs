@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raptor_api::{ApiClient, ClientError};
+use raptor_api::{AGENT_OUTAGE_MAX, ApiClient, ClientError};
 use raptor_model::AppName;
 use raptor_planner::services::plan::Pace;
 use raptor_planner::services::status::AppStatus;
@@ -19,8 +19,8 @@ pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
 /// deploy back, or may not have seen the command's change yet.
 const STALL_GRACE: Duration = Duration::from_secs(30);
 
-/// How long the agent may be unreachable during a wait, for example while it is upgraded.
-const ABSENCE_MAX: Duration = Duration::from_secs(30);
+/// The most that a hung agent takes away from the time of [`watch_condition`].
+const WATCH_SLICE: Duration = Duration::from_secs(1);
 
 const CHANGE_CONTINUES: &str =
     "the change continues in the background; run `raptor services` to follow it";
@@ -40,7 +40,7 @@ pub(crate) async fn wait_until<T>(
     timeout: Duration,
     mut check: impl FnMut(&[AppStatus]) -> Option<T>,
 ) -> Result<WaitOutcome<T>, CommandError> {
-    let waiting = client.watch_apps_until(None, ABSENCE_MAX, |apps| check(&apps));
+    let waiting = client.watch_apps_until(None, AGENT_OUTAGE_MAX, |apps| check(&apps));
     interruptible(waiting, interrupt, timeout).await
 }
 
@@ -54,7 +54,7 @@ pub(crate) async fn wait_for_app<T>(
     timeout: Duration,
     mut check: impl FnMut(Option<&AppStatus>) -> Option<T>,
 ) -> Result<WaitOutcome<T>, CommandError> {
-    let waiting = client.watch_apps_until(Some(app), ABSENCE_MAX, |apps| {
+    let waiting = client.watch_apps_until(Some(app), AGENT_OUTAGE_MAX, |apps| {
         check(apps.iter().find(|status| status.app == *app))
     });
     let waited = interruptible(waiting, interrupt, timeout).await;
@@ -80,6 +80,36 @@ pub(crate) async fn wait_while_advancing<T>(
         waited = waiting => waited,
         () = lack_of_progress(paces) => Ok(WaitOutcome::TimedOut),
     }
+}
+
+/// Watches `app` for `duration`, and returns whether `holds` was true for all that time.
+pub(crate) async fn watch_condition(
+    client: &ApiClient,
+    app: &AppName,
+    interrupt: &Interrupt,
+    duration: Duration,
+    holds: impl Fn(Option<&AppStatus>) -> bool,
+) -> Result<WaitOutcome<bool>, CommandError> {
+    // An agent that hangs reports no change either. So the time counts in slices, and each slice
+    // ends with a new response.
+    let mut left = duration;
+    while !left.is_zero() {
+        let slice = left.min(WATCH_SLICE);
+        left -= slice;
+
+        let violation = |status: Option<&AppStatus>| if holds(status) { None } else { Some(false) };
+        let watched = wait_for_app(client, app, interrupt, slice, violation).await?;
+        if !matches!(watched, WaitOutcome::TimedOut) {
+            return Ok(watched);
+        }
+
+        let confirm = |status: Option<&AppStatus>| Some(holds(status));
+        let confirmed = wait_for_app(client, app, interrupt, CHANGE_TIMEOUT, confirm).await?;
+        if !matches!(confirmed, WaitOutcome::Done(true)) {
+            return Ok(confirmed);
+        }
+    }
+    Ok(WaitOutcome::Done(true))
 }
 
 /// Returns once an app has not been advancing for too long.

@@ -39,7 +39,7 @@ use crate::executor::batch::job::{INTERRUPTED, MachineOutcome};
 use crate::executor::batch::tombstone_changes;
 use crate::executor::destroy::instance::{DestroyResult, destroy_instance};
 use crate::executor::destroy::job::{DestroyJob, destroy_jobs};
-use crate::executor::destroy::order::{MemberKept, PlacedOrder, Remainder, ResultUnknown};
+use crate::executor::destroy::order::{MemberKept, PlacedOrder, Remainder, RemovalUnconfirmed};
 use crate::executor::destroy::uninstall::{
     UninstallError, uninstall_from_this_host, uninstall_through_agent,
 };
@@ -263,7 +263,7 @@ impl MachineExecutor {
                 let client = if options.is_last { None } else { client.as_ref() };
                 self.abandon(&job, client).await
             }
-            Err(error) if executor::find_cause::<ResultUnknown>(&error).is_some() => {
+            Err(error) if executor::find_cause::<RemovalUnconfirmed>(&error).is_some() => {
                 self.progress().failed(&name, "result unknown");
                 return MachineOutcome { notes, ..job.outcome(Err(error)) };
             }
@@ -389,9 +389,9 @@ impl MachineExecutor {
             self.progress().stage(job.name.as_str(), EVICTING_STAGE);
         }
         let on_evicted = || self.report_destroying(job);
-        match (order.release_and_watch(self, *position, may_be_gone, on_evicted).await?, client) {
-            (Remainder::Unknown, Some(client)) => self.finish_expired_order(job, client).await,
-            (remainder, _) => Ok(remainder),
+        match order.release_and_watch(self, *position, may_be_gone, on_evicted).await? {
+            Some(remainder) => Ok(remainder),
+            None => self.finish_expired_order(job, order.client()).await,
         }
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use raptor_api::fleet::{ChangeRemovalOrder, GetRemovalProgress, OrderChange};
 use raptor_api::request::Request;
-use raptor_api::{ApiClient, ClientError};
+use raptor_api::{AGENT_OUTAGE_MAX, ApiClient, ClientError};
 use raptor_model::removal_order::{ORDER_LIFETIME, OrderId, OrderedRemoval, RemovalProgress};
 use raptor_planner::machines::fleet::orders::RemovalKey;
 use raptor_sys::retry::{Backoff, Retryable as _};
@@ -28,14 +28,11 @@ const POLL_DELAY: Backoff =
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(90);
 const DESTRUCTION_TIMEOUT: Duration = Duration::from_secs(660);
 
-/// How long the connected member may fail to respond, for example while its agent restarts.
-const ABSENCE_MAX: Duration = Duration::from_secs(15);
-
 /// The error for a removal that the members may still finish, with the reason why it cannot be
 /// watched.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}; the members may still remove it")]
-pub(super) struct ResultUnknown(String);
+pub(super) struct RemovalUnconfirmed(String);
 
 /// The error for a member that the cluster has not evicted, with the reason.
 #[derive(Debug, thiserror::Error)]
@@ -50,8 +47,6 @@ pub(super) enum Remainder {
     Machine {
         failure: Option<String>,
     },
-    /// The order has expired while the command was suspended.
-    Unknown,
 }
 
 /// An order that a member has recorded for this command.
@@ -95,16 +90,22 @@ impl PlacedOrder {
         }
     }
 
+    /// Returns the client of the member that has recorded the order.
+    pub(super) fn client(&self) -> &ApiClient {
+        &self.client
+    }
+
     /// Lets the members begin the removal at `position`, and waits until they have done what they
     /// can. `on_evicted` is called once when only the machine is left. With `may_be_gone`, the loss
     /// of the connected member leaves the machine to the command, even before the eviction.
+    /// Returns `None` if the order has expired while the command was suspended.
     ///
     /// Ctrl-C does not end the wait, because the members would go on, and an evicted member cannot
     /// return.
     ///
     /// # Errors
     ///
-    /// Fails with [`MemberKept`] if the eviction is refused, and with [`ResultUnknown`] if the
+    /// Fails with [`MemberKept`] if the eviction is refused, and with [`RemovalUnconfirmed`] if the
     /// connected member is lost.
     pub(super) async fn release_and_watch(
         &self,
@@ -112,14 +113,14 @@ impl PlacedOrder {
         position: usize,
         may_be_gone: bool,
         on_evicted: impl FnOnce(),
-    ) -> Result<Remainder> {
-        const LEFT_TO_COMMAND: Remainder = Remainder::Machine { failure: None };
+    ) -> Result<Option<Remainder>> {
+        const LEFT_TO_COMMAND: Option<Remainder> = Some(Remainder::Machine { failure: None });
 
         let release = ChangeRemovalOrder { order: self.id, change: OrderChange::Release(position) };
         match self.call(executor, &release, may_be_gone).await {
             Ok(()) => {}
             Err(error) if error.is_agent_gone() && may_be_gone => return Ok(LEFT_TO_COMMAND),
-            Err(error) => return Err(result_unknown(&error)),
+            Err(error) => return Err(unconfirmed_error(&error)),
         }
 
         let request = GetRemovalProgress(RemovalKey { order: self.id, position });
@@ -130,17 +131,17 @@ impl PlacedOrder {
             let progress = match self.call(executor, &request, may_be_gone).await {
                 Ok(progress) => progress,
                 Err(error) if error.is_agent_gone() && may_be_gone => return Ok(LEFT_TO_COMMAND),
-                Err(error) => return Err(result_unknown(&error)),
+                Err(error) => return Err(unconfirmed_error(&error)),
             };
             match progress {
-                RemovalProgress::Done => return Ok(Remainder::Nothing),
+                RemovalProgress::Done => return Ok(Some(Remainder::Nothing)),
                 RemovalProgress::LeftToCommand { failure } => {
-                    return Ok(Remainder::Machine { failure });
+                    return Ok(Some(Remainder::Machine { failure }));
                 }
                 RemovalProgress::Refused { reason } => return Err(MemberKept(reason).into()),
-                RemovalProgress::Expired => return Ok(Remainder::Unknown),
+                RemovalProgress::Expired => return Ok(None),
                 RemovalProgress::Evicting if started.elapsed() > EVICTION_TIMEOUT => {
-                    return Err(result_unknown(&"the connected member makes no progress"));
+                    return Err(unconfirmed_error(&"the eviction has not finished in time"));
                 }
                 RemovalProgress::Destroying if started.elapsed() > DESTRUCTION_TIMEOUT => break,
                 RemovalProgress::Evicting => {}
@@ -152,7 +153,8 @@ impl PlacedOrder {
             }
             sleep(delay).await;
         }
-        Ok(Remainder::Machine { failure: Some("the members make no progress".to_owned()) })
+        let failure = Some("the members have not destroyed it in time".to_owned());
+        Ok(Some(Remainder::Machine { failure }))
     }
 
     /// Sends `request`, and repeats it while the agent may be restarting. It is not repeated after
@@ -172,15 +174,15 @@ impl PlacedOrder {
         let send = || self.client.call(request);
         match send().await {
             Err(error) if is_repeated(&error) => {
-                send.retry(POLL_DELAY.delays_within(ABSENCE_MAX)).when(is_repeated).await
+                send.retry(POLL_DELAY.delays_within(AGENT_OUTAGE_MAX)).when(is_repeated).await
             }
             result => result,
         }
     }
 }
 
-fn result_unknown(cause: &dyn Display) -> anyhow::Error {
-    anyhow!(ResultUnknown(cause.to_string())).context("watch its removal").with_hint(
+fn unconfirmed_error(cause: &dyn Display) -> anyhow::Error {
+    anyhow!(RemovalUnconfirmed(cause.to_string())).context("watch its removal").with_hint(
         "run `raptor members` in a minute, and run the command again if the machine is still there",
     )
 }
