@@ -68,8 +68,8 @@ use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
 
 /// The timeout for a whole `slave` or `spawn` command. A command that installs packages has taken
-/// over two minutes on a busy host.
-const WORK_LIMIT: Duration = Duration::from_secs(360);
+/// six minutes on a busy host.
+const WORK_LIMIT: Duration = Duration::from_secs(540);
 
 /// A user's sandbox and SSH key, and a Docker network for the hosts.
 struct Site {

@@ -46,7 +46,7 @@ fn databases_under_load_pass_their_own_checks_after_restic_has_restored_them() {
     let rest =
         format!("volumes: {{{volumes}}}\nx-raptor: {{volumes: {{pause: 30s, every: 1h}}}}\n");
     app.shop.write("compose.yaml", &format!("name: {}\nservices:\n{services}{rest}", app.name));
-    app.shop.deploy(&[]).limit(3 * WORK_LIMIT).success();
+    app.shop.deploy(&[]).limit(2 * WORK_LIMIT).success();
 
     let volume = format!("{}_postgres", app.name);
     let script = sandbox.path().join("shop/databases.sh");
@@ -55,7 +55,7 @@ fn databases_under_load_pass_their_own_checks_after_restic_has_restored_them() {
     for number in 0..count {
         let name = format!("number-{number}");
         let target = sandbox.path().join("restored");
-        sandbox.raptor(["volume", "snapshot", &volume, &name]).limit(3 * WORK_LIMIT).success();
+        sandbox.raptor(["volume", "snapshot", &volume, &name]).limit(2 * WORK_LIMIT).success();
         restic(sandbox, &volume)(&[
             "restore",
             "latest",
@@ -81,7 +81,7 @@ fn databases_under_load_pass_their_own_checks_after_restic_has_restored_them() {
         self::image()
     );
     app.shop.write("compose.yaml", &file.replace("volumes: {post", &broken));
-    let failed = app.shop.deploy(&[]).limit(3 * WORK_LIMIT).run().status(1);
+    let failed = app.shop.deploy(&[]).limit(2 * WORK_LIMIT).run().status(1);
     assert!(!failed.stderr.contains("raptor volume restore"), "{failed:?}");
     let history = sandbox.raptor(["volume", "history", &format!("{}_mariadb", app.name)]);
     history.success().stdout_contains("before-deploy-");
@@ -173,7 +173,7 @@ volumes: {{data: {{x-raptor: {{pause: 30s}}}}}}
         small_image()
     );
     fs::write(directory.join("compose.yaml"), file).unwrap();
-    sandbox.raptor(["deploy"]).current_dir(&directory).limit(3 * WORK_LIMIT).success();
+    sandbox.raptor(["deploy"]).current_dir(&directory).limit(2 * WORK_LIMIT).success();
     let taken =
         sandbox.raptor(["volume", "snapshot", "cut_data", "-o", "json"]).success().stdout_json();
     let is_first = text(&taken["holders"][0]) == "b";

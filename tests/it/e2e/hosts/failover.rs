@@ -80,7 +80,7 @@ volumes: {{data: {{x-raptor: {{pause: 30s, failover: {seconds}s}}}}}}
     );
     fs::write(directory.join("compose.yaml"), file).unwrap();
     let deployed =
-        sandbox.raptor(["deploy"]).current_dir(&directory).limit(3 * WORK_LIMIT).success();
+        sandbox.raptor(["deploy"]).current_dir(&directory).limit(2 * WORK_LIMIT).success();
     deployed.stderr_contains("cut fails over to");
     let copy = wait_until(WORK_LIMIT, "the lease", || {
         let copy =
@@ -159,7 +159,7 @@ volumes: {{data: {{x-raptor: {{pause: 30s, failover: 20s}}}}}}
     fs::write(directory.join("compose.yaml"), compose).unwrap();
     // This writer ignores SIGTERM.
     fs::write(directory.join("writer.sh"), WRITER.replace("exit 0", "")).unwrap();
-    site.sandbox.raptor(["deploy"]).current_dir(&directory).limit(3 * WORK_LIMIT).success();
+    site.sandbox.raptor(["deploy"]).current_dir(&directory).limit(2 * WORK_LIMIT).success();
 
     let copy = wait_until(WORK_LIMIT, "the lease", || {
         let volumes = site.sandbox.raptor(["volume", "ls", "-o", "json"]).success().stdout_json();
