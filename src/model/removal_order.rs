@@ -22,7 +22,7 @@ pub type RemovalOrders = BTreeMap<OrderId, RemovalOrder>;
 /// while it exists.
 ///
 /// Every field has a default, because a write that is concurrent with the deletion of an order
-/// brings a part of it back. That part must stay readable, so that it expires.
+/// brings a part of it back. That part must stay readable, so that it can be deleted too.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RemovalOrder {

@@ -57,10 +57,14 @@ impl FleetView {
     /// from acting on an old order after a restart. The others wait longer, and need no common
     /// clock.
     fn has_expired(&self, seen: &SeenOrder) -> bool {
-        if seen.order.by == Some(self.me) {
-            seen.known_for.max(self.since(seen.order.renewed_at)) >= ORDER_LIFETIME
-        } else {
-            seen.known_for >= 2 * ORDER_LIFETIME
+        match seen.order.by {
+            // A late write has brought back a part of a deleted order. That part names no machine,
+            // so it would look like a finished removal.
+            None => true,
+            Some(recorder) if recorder == self.me => {
+                seen.known_for.max(self.since(seen.order.renewed_at)) >= ORDER_LIFETIME
+            }
+            Some(_) => seen.known_for >= 2 * ORDER_LIFETIME,
         }
     }
 

@@ -9,7 +9,7 @@ use raptor_model::{Moment, RemovalMark};
 use crate::machines::fleet::change_set::ChangeSet;
 use crate::machines::fleet::executor::{EvictionCheck, FleetExecutor, FleetStep, StepOutcome};
 use crate::machines::fleet::orders::{ORDERED_REASON, RemovalKey, SeenOrder};
-use crate::machines::fleet::testing::{FleetScenario, LONG, NOW, ago, node, request_id};
+use crate::machines::fleet::testing::{FleetScenario, NOW, ago, node, request_id};
 
 fn key() -> RemovalKey {
     RemovalKey { order: request_id(99), position: 0 }
@@ -130,13 +130,12 @@ fn order_of_a_killed_command_evicts_nobody_and_is_deleted() {
 }
 
 #[test]
-fn remains_of_a_deleted_order_are_readable_and_expire() {
+fn remains_of_a_deleted_order_are_readable_and_count_as_expired() {
     let order = serde_json::from_str(r#"{"removals": {"0": {"is_released": true}}}"#).unwrap();
     let mut scenario = FleetScenario::of(1);
     scenario.view.orders.insert(key().order, SeenOrder { order, known_for: Duration::ZERO });
-    assert_eq!(scenario.lines(), Vec::<String>::new());
 
-    seen(&mut scenario).known_for = LONG;
+    assert_eq!(progress(&scenario), RemovalProgress::Expired);
     assert_eq!(scenario.lines(), ["withdraw an order to remove machines (its command has ended)"]);
 }
 
