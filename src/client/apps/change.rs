@@ -11,7 +11,7 @@ use raptor_api::{ApiClient, WriteRequest};
 use raptor_model::limits::REPLICAS_MAX;
 use raptor_model::{AppName, AppRecord, EventKind, JobState, ServiceName, Timestamp};
 use raptor_planner::services::commands::{AppChange, AppCommand, ServiceAction};
-use raptor_planner::services::desired::min_ready_time;
+use raptor_planner::services::desired::{is_scaled_to_zero, min_ready_time};
 use raptor_planner::services::status::{AppStatus, ServiceReport};
 use raptor_planner::services::survey::shared_writes_after_scaling;
 use raptor_sys::clock;
@@ -61,7 +61,7 @@ pub struct ServiceWrite {
     dropped_job: Option<ServiceReport>,
     /// The service before the change.
     before: ServiceReport,
-    /// Whether the change scales a service that is stopped.
+    /// Whether the change scales a service that is stopped, or restarts one that wants no tasks.
     was_stopped: bool,
     /// The tasks that must keep running for the change to succeed. `None` if it starts no tasks.
     watched: Option<WatchedTasks>,
@@ -142,7 +142,8 @@ impl ServiceWrite {
     /// returns the error for that. Never returns otherwise.
     async fn wait_until_undone(&self, client: &ApiClient) -> CommandError {
         let action = match &self.command.change {
-            AppChange::Service { action, .. } if can_be_undone(action) => action,
+            AppChange::Service { action, .. } if self.trigger.is_none() => action,
+            // A requested run of a job cannot be undone.
             _ => return std::future::pending().await,
         };
         loop {
@@ -309,11 +310,6 @@ impl ServiceWrite {
     }
 }
 
-/// Returns whether `action` writes a state, and not a request that is carried out once.
-fn can_be_undone(action: &ServiceAction) -> bool {
-    !matches!(action, ServiceAction::Restart { .. } | ServiceAction::Run { .. })
-}
-
 /// Returns whether `record` no longer asks for what `action` has written.
 fn is_undone(
     action: &ServiceAction,
@@ -322,10 +318,12 @@ fn is_undone(
     record: &AppRecord,
 ) -> bool {
     let is_stopped = record.is_stopped(service);
+    let wants_no_tasks = is_stopped || is_scaled_to_zero(record, service);
     let intent = &record.intent;
     match action {
         ServiceAction::Stop => !is_stopped,
-        ServiceAction::Start => is_stopped,
+        ServiceAction::Start => wants_no_tasks,
+        ServiceAction::Restart { .. } => wants_no_tasks && !was_stopped,
         ServiceAction::Scale(count) => {
             record.scale.get(service) != Some(count) || is_stopped != was_stopped
         }
@@ -333,7 +331,7 @@ fn is_undone(
         ServiceAction::Move(node) => {
             intent.moves.get(service).or(intent.moved.get(service)) != Some(node)
         }
-        ServiceAction::Restart { .. } | ServiceAction::Run { .. } => false,
+        ServiceAction::Run { .. } => false,
     }
 }
 
@@ -373,17 +371,40 @@ pub async fn prepare_restart(
         return run_again(client, target).await;
     }
 
+    let name = qualified_service_name(target);
+    let record = deployed_record(client, &app.app).await?;
+    let remark = if is_scaled_to_zero(&record, &service.service) {
+        Some(format!("{name} is scaled to 0; {}", scale_up_hint(&name)))
+    } else if record.is_stopped(&service.service) {
+        Some(stays_stopped_remark(&name))
+    } else {
+        None
+    };
+    let was_stopped = remark.is_some();
+
     let token = clock::random_id()
         .map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
     let old: BTreeSet<String> = service.tasks.iter().map(|task| task.id.to_string()).collect();
+    // A service that another command has stopped has lost its old tasks too.
+    let needs_tasks = !was_stopped && service.wants_tasks();
     let is_done = move |report: &ServiceReport| {
-        report.is_ready() && report.tasks.iter().all(|task| !old.contains(&task.id.to_string()))
+        report.is_ready()
+            && (report.wants_tasks() || !needs_tasks)
+            && report.tasks.iter().all(|task| !old.contains(&task.id.to_string()))
     };
-    let event = format!("restarted {}", qualified_service_name(target));
+    let event = format!("restarted {name}");
     let write =
         ServiceWrite::prepare(client, target, ServiceAction::Restart { token }, &event, is_done)
             .await?;
-    Ok(ServiceWrite { watched: Some(WatchedTasks::New), ..write })
+    Ok(ServiceWrite { remark, was_stopped, watched: Some(WatchedTasks::New), ..write })
+}
+
+fn scale_up_hint(name: &str) -> String {
+    format!("run `raptor service scale {name}=1` to give it a task")
+}
+
+fn stays_stopped_remark(name: &str) -> String {
+    format!("{name} stays stopped until you run `raptor service start {name}`")
 }
 
 /// Prepares a change that stops all tasks of a service, or pauses a scheduled job.
@@ -405,8 +426,8 @@ pub async fn prepare_stop(
 ///
 /// # Errors
 ///
-/// Fails if the agent is unreachable or rejects the change. Also fails if the state of the app is
-/// unknown, because a job would then be taken for a server.
+/// Fails if the agent is unreachable or rejects the change, or if the service is scaled to zero.
+/// Also fails if the state of the app is unknown, because a job would then be taken for a server.
 pub async fn prepare_start(
     client: &ApiClient,
     target: AppService<'_>,
@@ -419,8 +440,16 @@ pub async fn prepare_start(
         return run_again(client, target).await;
     }
 
+    let name = qualified_service_name(target);
+    let record = deployed_record(client, &app.app).await?;
+    if is_scaled_to_zero(&record, &service.service) {
+        let error =
+            CommandError::user(format!("{name} is scaled to 0, so it has no task to start"));
+        return Err(error.with_hint(scale_up_hint(&name)));
+    }
+
     let is_done = |report: &ServiceReport| report.wants_tasks() && report.is_ready();
-    let event = format!("started {}", qualified_service_name(target));
+    let event = format!("started {name}");
     let write =
         ServiceWrite::prepare(client, target, ServiceAction::Start, &event, is_done).await?;
     Ok(ServiceWrite { watched: Some(WatchedTasks::All), ..write })
@@ -468,10 +497,9 @@ pub async fn prepare_scale(
         ServiceWrite::prepare(client, target, ServiceAction::Scale(count), &event, is_done).await?;
 
     let risks = shared.iter().map(|writes| Risk::new(Consent::SharedWrites, writes.to_string()));
-    let remark = format!("{name} stays stopped until you run `raptor service start {name}`");
     Ok(ServiceWrite {
         risks: risks.collect(),
-        remark: is_stopped.then_some(remark),
+        remark: is_stopped.then(|| stays_stopped_remark(&name)),
         was_stopped: is_stopped,
         watched: Some(WatchedTasks::New),
         ..write

@@ -334,13 +334,21 @@ fn failure_action(service: &ServiceSpec, dependents: &[&Dependency]) -> FailureA
 }
 
 /// Returns the number of tasks that a service must have.
+fn replicas(app: &AppRecord, name: &ServiceName, service: &ServiceSpec) -> u32 {
+    if app.is_stopped(name) { 0 } else { configured_replicas(app, name, service) }
+}
+
+/// Returns whether the service `name` gets no task, even if it is not stopped.
+pub fn is_scaled_to_zero(app: &AppRecord, name: &ServiceName) -> bool {
+    let service = app.active_specs().find_map(|spec| spec.services.get(name));
+    service.is_some_and(|service| configured_replicas(app, name, service) == 0)
+}
+
+/// Returns the number of tasks that a service has while it is not stopped.
 ///
 /// A number from `service scale` overrides the Compose file. `deploy` removes that number if the
 /// file has one.
-fn replicas(app: &AppRecord, name: &ServiceName, service: &ServiceSpec) -> u32 {
-    if app.is_stopped(name) {
-        return 0;
-    }
+fn configured_replicas(app: &AppRecord, name: &ServiceName, service: &ServiceSpec) -> u32 {
     let in_file = match service.replicas {
         Replicas::Count(count) => count,
         Replicas::Unset | Replicas::Global => 1,
