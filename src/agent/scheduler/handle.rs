@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use raptor_api::one_off::{PlaceRun, RunPlace};
 use raptor_api::snapshots::PlanMoves;
 use raptor_api::{AgentError, PlanRequest};
-use raptor_model::{AppName, AppRecord, AppRecords, Attempt, JobTrigger};
+use raptor_model::{AppName, AppRecord, AppRecords, Attempt, JobTrigger, Status};
 use raptor_planner::services::plan::{
     MemberViews, MovePlan, MovePlanner, forecast_drain, members_with_load, place_one_off,
 };
@@ -22,6 +23,9 @@ use crate::cluster::observations::FleetObservation;
 use crate::scheduler::deploy_arrivals::DeployArrivals;
 use crate::scheduler::membership::Membership;
 use crate::tasks::known_app::KnownApp;
+
+/// How long a plan of moves waits for the first report of a member that has become reachable.
+const FIRST_REPORT_WAIT: Duration = Duration::from_secs(3);
 
 /// The error message that users see while [`AppReports::is_outdated`] is true.
 pub(crate) const OUTDATED_REPORTS_MESSAGE: &str =
@@ -121,6 +125,7 @@ impl SchedulerHandle {
     pub(crate) fn plan_moves(
         &self,
         apps: &AppRecords,
+        seen: &FleetObservation,
         request: &PlanMoves,
     ) -> Result<MovePlan, AgentError> {
         let mut plan = MovePlan::default();
@@ -139,6 +144,7 @@ impl SchedulerHandle {
             if !is_concerned {
                 continue;
             }
+            check_new_members_reported(seen, members)?;
             let Some(view) = views.get(name).filter(|view| view.desired == record.intent.desired)
             else {
                 return Err(AgentError::Unavailable(format!(
@@ -235,4 +241,20 @@ impl SchedulerHandle {
         let volumes = volumes.into_keys().collect();
         Ok(RunPlace { node, name, revision, volumes })
     }
+}
+
+/// Fails as unavailable while a member that has just become reachable has not reported yet. A plan
+/// would treat that member as unreachable.
+fn check_new_members_reported(
+    seen: &FleetObservation,
+    members: &MemberViews,
+) -> Result<(), AgentError> {
+    for (node, member) in &seen.members {
+        let is_new = member.status == Status::Alive && member.status_for < FIRST_REPORT_WAIT;
+        if is_new && !members.get(node).is_some_and(|view| view.is_alive) {
+            let message = format!("the coordinator has no report from {} yet", member.name);
+            return Err(AgentError::Unavailable(message));
+        }
+    }
+    Ok(())
 }

@@ -329,7 +329,10 @@ pub(super) async fn plan_moves(
     retry_while_unavailable(|| async {
         match other_coordinator(&agent).await? {
             Some(node) => agent.api().call_with_timeout(RESPONSE_TIMEOUT, node, &request).await,
-            None => agent.scheduler().plan_moves(&agent.cluster().apps(), &request),
+            None => {
+                let seen = agent.cluster().observe_fleet().await?;
+                agent.scheduler().plan_moves(&agent.cluster().apps(), &seen, &request)
+            }
         }
     })
     .await
