@@ -142,10 +142,7 @@ async fn current(
         .get(&plan.app)
         .and_then(|record| Some((record.clone(), plan.current_volumes(record)?)));
     found.ok_or_else(|| {
-        AgentError::Conflict(format!(
-            "somebody has deployed, moved or removed {} meanwhile",
-            plan.app
-        ))
+        AgentError::Conflict(format!("{} was deployed, moved or removed in the meantime", plan.app))
     })
 }
 

@@ -166,7 +166,8 @@ impl SizedMove {
         let moved = moved.map_err(|error| {
             CommandError::remote(format!("cannot move {services} to {target_name}: {error}"))
                 .with_hint(format!(
-                    "no data was lost; run `raptor services` to see whether {source_name} still runs it"
+                    "no data was lost; run `raptor services` to see whether {source_name} still runs it, \
+                     and run the command again if needed"
                 ))
         })?;
         session.note(&format!(

@@ -29,6 +29,8 @@ use crate::machines::disk_checks::DiskChecks;
 use crate::machines::protection::copy_moved_volumes;
 use crate::session::Session;
 
+const NONE_REMOVED: &str = "no member was removed";
+
 const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often the snapshots of the leaving members are copied at most. A further round sends the
@@ -181,7 +183,7 @@ impl Evacuation {
             let mut interrupt = interrupt.clone();
             tokio::select! {
                 copied = copying => copied?,
-                () = interrupt.raised() => return Err(CommandError::interrupted()),
+                () = interrupt.raised() => return Err(CommandError::interrupted().with_detail(NONE_REMOVED)),
             }
         }
 
@@ -228,7 +230,7 @@ impl Evacuation {
                 Err(error) if self.force && error.exit_status() != ExitStatus::INTERRUPTED => {
                     session.note(&format!("warning: {}", error.on_one_line()));
                 }
-                Err(error) => return Err(error.with_detail("no member was removed")),
+                Err(error) => return Err(error.with_detail(NONE_REMOVED)),
             }
         }
 
@@ -236,7 +238,7 @@ impl Evacuation {
         let mut interrupt = interrupt.clone();
         let copied = tokio::select! {
             copied = copying => copied,
-            () = interrupt.raised() => return Err(CommandError::interrupted()),
+            () = interrupt.raised() => return Err(CommandError::interrupted().with_detail(NONE_REMOVED)),
         };
         if let Err(error) = copied {
             let cause = error.on_one_line();
@@ -269,7 +271,7 @@ impl Evacuation {
 
                 let message = printable(&format!("cannot copy {}: {error}", copy.describe_data()));
                 if !self.force {
-                    return Err(CommandError::remote(message).with_detail("no member was removed").with_hint(
+                    return Err(CommandError::remote(message).with_detail(NONE_REMOVED).with_hint(
                         "fix the cause (`raptor volume check` removes damaged snapshots), or add --force to \
                          give up these snapshots",
                     ));
