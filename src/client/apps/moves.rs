@@ -184,7 +184,9 @@ impl SizedMove {
 
         let awaited: Vec<_> =
             self.plan.services.iter().map(|service| (app.clone(), service.clone())).collect();
-        let unready = wait_and_report_unready(client, &awaited, target_name, interrupt).await?;
+        let unready =
+            wait_and_report_unready(client, &awaited, target_name, Some(source_name), interrupt)
+                .await?;
         let moved_services = self.services();
         match moved_services.first() {
             Some(first) if !unready.is_empty() => Err(CommandError::user(format!(

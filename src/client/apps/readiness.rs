@@ -92,17 +92,26 @@ pub(crate) fn keeps_crashing(task: &TaskReport) -> bool {
 }
 
 /// Waits for `services`, given as pairs of app and service name, to become ready on `node`. Returns
-/// a message for each service that does not.
+/// a message for each service that does not. `source` is the member that they have just left.
 pub(crate) async fn wait_and_report_unready(
     client: &ApiClient,
     services: &[(AppName, ServiceName)],
     node: &Name,
+    source: Option<&Name>,
     interrupt: &Interrupt,
 ) -> Result<Vec<String>, CommandError> {
+    // A report that still shows a task on `source` may be older than the move.
+    let is_outdated = |report: &ServiceReport| {
+        source.is_some()
+            && report
+                .tasks
+                .iter()
+                .any(|task| task.node.as_ref() == source && task.state == TaskStateSummary::Ready)
+    };
     let is_settled = |report: &ServiceReport| {
         let mut here = report.tasks.iter().filter(|task| task.node.as_ref() == Some(node));
         // No task starts on `node` for the volume of a replica that was scaled away.
-        report.counts.is_some_and(|counts| counts.ready >= counts.replicas)
+        (report.is_ready() && !is_outdated(report))
             || report.job.is_some()
             || here.any(|task| task.state == TaskStateSummary::Ready || keeps_crashing(task))
     };
@@ -114,7 +123,9 @@ pub(crate) async fn wait_and_report_unready(
             .filter(|(app, report)| services.contains(&((*app).clone(), report.service.clone())))
             .collect();
         let is_unready = |report: &ServiceReport| {
-            report.is_down() || (report.job.is_none() && report.counts.is_none())
+            report.is_down()
+                || (report.job.is_none() && report.counts.is_none())
+                || (is_outdated(report) && !is_settled(report))
         };
         let lines = reports.iter().filter(|(_, report)| is_unready(report));
         unready = lines

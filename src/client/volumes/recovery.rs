@@ -260,7 +260,7 @@ impl PlannedRecovery {
             services.extend(plan.services.iter().map(|name| (plan.app.clone(), name.clone())));
         }
         session.warn_all(
-            &wait_and_report_unready(client, &services, &plan.owner_name, interrupt).await?,
+            &wait_and_report_unready(client, &services, &plan.owner_name, None, interrupt).await?,
         );
 
         let lines = describe_result(&recovery);

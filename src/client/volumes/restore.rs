@@ -420,7 +420,7 @@ impl PlannedRestore {
         let event = AuditEvent::new(EventKind::Volume, &name, &format!("restored {what}"));
         journal::record(session, &connection.client, vec![event]).await;
         session.warn_all(
-            &wait_and_report_unready(&connection.client, &services, &node, interrupt).await?,
+            &wait_and_report_unready(&connection.client, &services, &node, None, interrupt).await?,
         );
 
         let at = snapshot.at;
