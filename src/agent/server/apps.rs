@@ -327,13 +327,11 @@ pub(super) async fn plan_moves(
     request: PlanMoves,
 ) -> Result<MovePlan, AgentError> {
     retry_while_unavailable(|| async {
-        match other_coordinator(&agent).await? {
-            Some(node) => agent.api().call_with_timeout(RESPONSE_TIMEOUT, node, &request).await,
-            None => {
-                let seen = agent.cluster().observe_fleet().await?;
-                agent.scheduler().plan_moves(&agent.cluster().apps(), &seen, &request)
-            }
+        if let Some(node) = other_coordinator(&agent).await? {
+            return agent.api().call_with_timeout(RESPONSE_TIMEOUT, node, &request).await;
         }
+        let seen = agent.cluster().observe_fleet().await?;
+        agent.scheduler().plan_moves(&agent.cluster().apps(), &seen, &request)
     })
     .await
 }
