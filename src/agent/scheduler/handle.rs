@@ -24,7 +24,8 @@ use crate::scheduler::deploy_arrivals::DeployArrivals;
 use crate::scheduler::membership::Membership;
 use crate::tasks::known_app::KnownApp;
 
-/// How long a plan of moves waits for the first report of a member that has become reachable.
+/// How long the coordinator delays planning moves after a member has become reachable, so that
+/// the first report of that member can arrive.
 const FIRST_REPORT_WAIT: Duration = Duration::from_secs(3);
 
 /// The error message that users see while [`AppReports::is_outdated`] is true.

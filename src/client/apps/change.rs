@@ -61,7 +61,8 @@ pub struct ServiceWrite {
     dropped_job: Option<ServiceReport>,
     /// The service before the change.
     before: ServiceReport,
-    /// Whether the change scales a service that is stopped, or restarts one that wants no tasks.
+    /// Whether the service was stopped before a scale or a restart. For a restart, a service that
+    /// was scaled to zero counts as stopped too.
     was_stopped: bool,
     /// The tasks that must keep running for the change to succeed. `None` if it starts no tasks.
     watched: Option<WatchedTasks>,
@@ -427,7 +428,8 @@ pub async fn prepare_stop(
 /// # Errors
 ///
 /// Fails if the agent is unreachable or rejects the change, or if the service is scaled to zero.
-/// Also fails if the state of the app is unknown, because a job would then be taken for a server.
+/// Also fails if the state of the app is unknown, because only that state tells a job from a
+/// long-running service.
 pub async fn prepare_start(
     client: &ApiClient,
     target: AppService<'_>,

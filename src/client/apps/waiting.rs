@@ -19,7 +19,7 @@ pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
 /// deploy back, or may not have seen the command's change yet.
 const STALL_GRACE: Duration = Duration::from_secs(30);
 
-/// The most that a hung agent takes away from the time of [`watch_condition`].
+/// How often [`watch_condition`] checks that the agent still responds.
 const WATCH_SLICE: Duration = Duration::from_secs(1);
 
 const CHANGE_CONTINUES: &str =

@@ -468,7 +468,7 @@ impl Peer {
         self.replaced.retain(|connection| connection.close_reason().is_none());
     }
 
-    /// Stops using the outgoing connections that `is_selected` accepts for new streams.
+    /// Stops opening new streams on each outgoing connection for which `is_selected` is true.
     fn retire(&mut self, is_selected: impl Fn(&Connection) -> bool) {
         self.prune();
         for dial in &mut self.dials {
@@ -534,7 +534,7 @@ impl PeerConnections {
         }
     }
 
-    /// Like [`Self::force_reconnect`], but affects only `connection`.
+    /// Stops using `connection` for new streams to `node`. Its open streams continue.
     fn retire(&self, node: NodeId, connection: &Connection) {
         if let Some(peer) = self.lock().get_mut(&node) {
             peer.retire(|current| current.stable_id() == connection.stable_id());

@@ -338,7 +338,8 @@ fn replicas(app: &AppRecord, name: &ServiceName, service: &ServiceSpec) -> u32 {
     if app.is_stopped(name) { 0 } else { configured_replicas(app, name, service) }
 }
 
-/// Returns whether the service `name` gets no task, even if it is not stopped.
+/// Returns whether the Compose file or `service scale` sets the service `name` to zero replicas.
+/// Stopping a service does not change this.
 pub fn is_scaled_to_zero(app: &AppRecord, name: &ServiceName) -> bool {
     let service = app.active_specs().find_map(|spec| spec.services.get(name));
     service.is_some_and(|service| configured_replicas(app, name, service) == 0)
