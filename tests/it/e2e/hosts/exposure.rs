@@ -3,7 +3,7 @@
 
 use serde_json::{Value, json};
 
-use crate::e2e::hosts::{Site, WORK_LIMIT, wait_for_agreement};
+use crate::e2e::hosts::{CONVERGENCE_LIMIT, Site, WORK_LIMIT, wait_for_agreement};
 use crate::e2e::text;
 use crate::support::container::Container;
 use crate::support::wait::wait_until;
@@ -61,7 +61,7 @@ const FILE: &str = "services:
 /// to the address `to`.
 #[track_caller]
 fn wait_for_ports(client: &Container, from: &str, to: &str, expected: &str) {
-    wait_until(WORK_LIMIT / 6, &format!("{expected:?} from {from} at {to}"), || {
+    wait_until(CONVERGENCE_LIMIT, &format!("{expected:?} from {from} at {to}"), || {
         let found = client.input(&["perl", "-", from, to], CLIENT.as_bytes());
         if found.trim() == expected { Ok(()) } else { Err(found) }
     });

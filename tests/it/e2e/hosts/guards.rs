@@ -1,7 +1,9 @@
 //! Tests the guards that hold by default: `DOCKER-USER` rules, the limits on workers and on process
 //! services, and the fencing of a host whose data has been recovered elsewhere.
 
-use crate::e2e::hosts::{Site, WORK_LIMIT, members_seen_by, text, wait_for_agreement};
+use crate::e2e::hosts::{
+    CONVERGENCE_LIMIT, Site, WORK_LIMIT, members_seen_by, text, wait_for_agreement,
+};
 use crate::support::container::Container;
 use crate::support::wait::wait_until;
 
@@ -60,7 +62,7 @@ fn reaches(client: &Container, endpoint: &str) -> bool {
 #[track_caller]
 fn wait_for_access(client: &Container, endpoint: &str, expected: bool) {
     wait_until(
-        WORK_LIMIT / 6,
+        CONVERGENCE_LIMIT,
         &format!("access of {} to {endpoint}: {expected}", client.name),
         || {
             if reaches(client, endpoint) == expected { Ok(()) } else { Err("the opposite") }
@@ -110,7 +112,7 @@ fn port_that_docker_user_closes_stays_closed_on_every_member() {
     // A later rule that raptor does not understand closes the port, and is reported.
     b.sh("iptables -N DOCKER-USER; iptables -A DOCKER-USER -m mark --mark 7 -j DROP");
     wait_for_access(&office, &at_a, false);
-    wait_until(WORK_LIMIT / 6, "the warning", || {
+    wait_until(CONVERGENCE_LIMIT, "the warning", || {
         let status = a.sh("raptor status 2>&1 || true");
         if status.contains("--mark 0x7") { Ok(()) } else { Err(status) }
     });
@@ -125,7 +127,7 @@ fn rules_of_a_lost_cluster_apply_after_a_restore_until_they_are_dropped() {
     site.slave(&[&site.destination(&old)]).success();
     let file = "services: {web: {provider: PROVIDER, ports: ['8080:8000']}}";
     deploy(&old, file);
-    wait_until(WORK_LIMIT / 6, "the record of the rules", || {
+    wait_until(CONVERGENCE_LIMIT, "the record of the rules", || {
         let document = old.sh("curl -s --unix-socket /var/lib/raptor/agent/agent.sock http://agent/v1/document?sections=members");
         if document.contains("shop/web") { Ok(()) } else { Err(document) }
     });
@@ -237,7 +239,7 @@ fn worker_reaches_only_the_granted_ports_on_an_external_network() {
 
     full.sh(r#"raptor config set --yes mesh '{"engine": "external", "network": "eth0"}'"#);
     for host in [&full, &other, &worker] {
-        wait_until(WORK_LIMIT / 3, "an agent without raptor0", || {
+        wait_until(2 * CONVERGENCE_LIMIT, "an agent without raptor0", || {
             let devices = host.sh("raptor agent stop; raptor agent start; ls /sys/class/net");
             if devices.contains("raptor0") { Err(devices) } else { Ok(()) }
         });
@@ -342,7 +344,7 @@ volumes: {data: , more: }",
     // The mesh uses UDP, so SSH still works.
     old.sh("iptables -A INPUT -i eth0 -p udp -j DROP; iptables -A OUTPUT -o eth0 -p udp -j DROP");
     for host in [&a, &b] {
-        wait_until(WORK_LIMIT / 3, "the failure", || {
+        wait_until(2 * CONVERGENCE_LIMIT, "the failure", || {
             let members = members_seen_by(host)?;
             if members[2]["status"] == "failed" { Ok(()) } else { Err(format!("{members:?}")) }
         });
@@ -371,7 +373,7 @@ volumes: {data: , more: }",
     assert!(!reaches(&a, &direct_web));
 
     b.kill();
-    wait_until(WORK_LIMIT / 3, "the second failure", || {
+    wait_until(2 * CONVERGENCE_LIMIT, "the second failure", || {
         let members = members_seen_by(&a)?;
         if members[1]["status"] == "failed" { Ok(()) } else { Err(format!("{members:?}")) }
     });
