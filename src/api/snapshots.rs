@@ -11,7 +11,7 @@ use raptor_model::snapshot::{
     DataName, OmissionReason, RepositoryId, RepositoryReport, RepositorySpace, Snapshot,
     SnapshotKind,
 };
-use raptor_model::{AppName, Name, NodeId, ServiceName, Timestamp};
+use raptor_model::{AppName, Name, NodeId, ServiceName, TaskId, Timestamp};
 use raptor_planner::services::evacuation::HistoryCopy;
 use raptor_planner::services::forks::ForkedUntil;
 use raptor_planner::services::plan::DataMove;
@@ -209,6 +209,9 @@ pub struct VolumeRestoreResult {
     /// The volumes that stay as they are, because their last owner uses the same Docker engine.
     #[serde(default)]
     pub shared: BTreeSet<String>,
+    /// The tasks that were stopped to replace their data.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub stopped_tasks: BTreeSet<TaskId>,
 }
 
 /// Recovers a volume from its latest snapshot on another member, together with the app's other

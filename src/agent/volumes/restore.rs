@@ -47,6 +47,7 @@ use crate::volumes::rejection::check_accepts_data;
 use crate::volumes::restore::staging::{
     StagedSnapshots, expire, remove_staged, stage, staged_list_path, staging_volume_name,
 };
+use crate::volumes::restore::stopping::tasks_using_volumes;
 use crate::volumes::session::Session;
 use crate::volumes::{VolumeContext, kept, unavailable};
 
@@ -390,6 +391,7 @@ async fn replace(
     for app in uses.iter().map(|used| &used.app).collect::<BTreeSet<_>>() {
         closed.push(agent.tasks.gates.close(app).await);
     }
+    restored.stopped_tasks.extend(tasks_using_volumes(agent, &uses));
     drain_and_stop(agent, &uses).await?;
     let unsaved = save(agent, &own, request, &request.volumes, &BTreeSet::new(), restored).await?;
 

@@ -7,6 +7,7 @@ use raptor_api::snapshots::{MoveData, PlanMoves, VolumeMoveResult};
 use raptor_api::{ApiClient, ClientError};
 use raptor_model::display::{format_bytes, printable};
 use raptor_planner::services::plan::{DataMove, DrainForecast};
+use raptor_planner::services::status::{TaskReport, TaskStateSummary};
 use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
 
@@ -184,9 +185,11 @@ impl SizedMove {
 
         let awaited: Vec<_> =
             self.plan.services.iter().map(|service| (app.clone(), service.clone())).collect();
+        let is_on_source = |task: &TaskReport| {
+            task.node.as_ref() == Some(source_name) && task.state == TaskStateSummary::Ready
+        };
         let unready =
-            wait_and_report_unready(client, &awaited, target_name, Some(source_name), interrupt)
-                .await?;
+            wait_and_report_unready(client, &awaited, target_name, is_on_source, interrupt).await?;
         let moved_services = self.services();
         match moved_services.first() {
             Some(first) if !unready.is_empty() => Err(CommandError::user(format!(

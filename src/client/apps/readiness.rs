@@ -92,28 +92,36 @@ pub(crate) fn keeps_crashing(task: &TaskReport) -> bool {
 }
 
 /// Waits for `services`, given as pairs of app and service name, to become ready on `node`. Returns
-/// a message for each service that does not. `source` is the member that they have just left.
+/// a message for each service that does not.
+///
+/// Reports can arrive late. `is_from_before` recognises a task that the command has stopped, and
+/// that therefore says nothing about the result.
 pub(crate) async fn wait_and_report_unready(
     client: &ApiClient,
     services: &[(AppName, ServiceName)],
     node: &Name,
-    source: Option<&Name>,
+    is_from_before: impl Fn(&TaskReport) -> bool,
     interrupt: &Interrupt,
 ) -> Result<Vec<String>, CommandError> {
-    // A report that still shows a task on `source` may be older than the move.
-    let is_outdated = |report: &ServiceReport| {
-        source.is_some()
-            && report
-                .tasks
-                .iter()
-                .any(|task| task.node.as_ref() == source && task.state == TaskStateSummary::Ready)
-    };
+    let is_outdated = |report: &ServiceReport| report.tasks.iter().any(&is_from_before);
     let is_settled = |report: &ServiceReport| {
-        let mut here = report.tasks.iter().filter(|task| task.node.as_ref() == Some(node));
+        let mut here = report
+            .tasks
+            .iter()
+            .filter(|task| task.node.as_ref() == Some(node) && !is_from_before(task));
         // No task starts on `node` for the volume of a replica that was scaled away.
         (report.is_ready() && !is_outdated(report))
             || report.job.is_some()
             || here.any(|task| task.state == TaskStateSummary::Ready || keeps_crashing(task))
+    };
+    let obstacle = |report: &ServiceReport| {
+        if is_outdated(report) && !is_settled(report) {
+            Some("no new task has been reported".to_owned())
+        } else if report.is_down() || (report.job.is_none() && report.counts.is_none()) {
+            Some(report.note.clone())
+        } else {
+            None
+        }
     };
     let mut unready = Vec::new();
     let waited = wait_until(client, interrupt, READY_TIMEOUT, |apps: &[AppStatus]| {
@@ -122,31 +130,26 @@ pub(crate) async fn wait_and_report_unready(
         let reports: Vec<_> = reports
             .filter(|(app, report)| services.contains(&((*app).clone(), report.service.clone())))
             .collect();
-        let is_unready = |report: &ServiceReport| {
-            report.is_down()
-                || (report.job.is_none() && report.counts.is_none())
-                || (is_outdated(report) && !is_settled(report))
-        };
-        let lines = reports.iter().filter(|(_, report)| is_unready(report));
-        unready = lines
-            .map(|(app, report)| format!("{app}/{} is not ready: {}", report.service, report.note))
-            .collect();
+        let lines = reports.iter().filter_map(|(app, report)| {
+            Some(format!("{app}/{} is not ready: {}", report.service, obstacle(report)?))
+        });
+        unready = lines.collect();
         reports.iter().all(|(_, report)| is_settled(report)).then_some(())
     });
 
     if services.is_empty() {
         return Ok(Vec::new());
     }
+    let hint = format!("{node} has the data; `raptor services` shows when the services are ready");
     let waited = tokio::select! {
-        waited = waited => waited?,
+        waited = waited => waited,
         error = failure_of(client, node) => return Err(error),
     };
-    if matches!(waited, WaitOutcome::Interrupted) {
-        return Err(CommandError::interrupted().with_hint(format!(
-            "{node} has the data; `raptor services` shows when the services are ready"
-        )));
+    match waited {
+        Ok(WaitOutcome::Done(()) | WaitOutcome::TimedOut) => Ok(unready),
+        Ok(WaitOutcome::Interrupted) => Err(CommandError::interrupted().with_hint(hint)),
+        Err(error) => Err(error.with_hint(hint)),
     }
-    Ok(unready)
 }
 
 /// Polls until the member `node` has failed, and returns the error for that. Never returns

@@ -12,6 +12,7 @@ use raptor_model::snapshot::VolumeProtectionStatus;
 use raptor_model::timeouts::WRITE_ARRIVAL_TIMEOUT;
 use raptor_model::{AppRecord, Member, Name, Status};
 use raptor_planner::services::replication::RecoveryPlan;
+use raptor_planner::services::status::TaskReport;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::retry::retry_until;
 use raptor_sys::wait::announce_if_slow;
@@ -259,8 +260,10 @@ impl PlannedRecovery {
         if plan.stranded.is_empty() {
             services.extend(plan.services.iter().map(|name| (plan.app.clone(), name.clone())));
         }
+        let was_stopped = |task: &TaskReport| restored.stopped_tasks.contains(&task.id);
         session.warn_all(
-            &wait_and_report_unready(client, &services, &plan.owner_name, None, interrupt).await?,
+            &wait_and_report_unready(client, &services, &plan.owner_name, was_stopped, interrupt)
+                .await?,
         );
 
         let lines = describe_result(&recovery);

@@ -14,6 +14,7 @@ use raptor_planner::services::replication::volume_group;
 use raptor_planner::services::restore::{
     RestoreMode, RestoreSnapshots, RestoreVolumes, VolumeRestore,
 };
+use raptor_planner::services::status::TaskReport;
 use raptor_planner::services::volumes::AppVolume;
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
@@ -414,13 +415,15 @@ impl PlannedRestore {
 
         let request = RestoreVolumes { restore: request, snapshot: snapshot.clone() };
         let unpacking = connection.client.call(&request);
-        let VolumeRestoreResult { saved_as, warnings, .. } =
+        let VolumeRestoreResult { saved_as, warnings, stopped_tasks, .. } =
             until_interrupted("the snapshot to be unpacked", unpacking, interrupt).await?;
         session.warn_all(&warnings);
         let event = AuditEvent::new(EventKind::Volume, &name, &format!("restored {what}"));
         journal::record(session, &connection.client, vec![event]).await;
+        let was_stopped = |task: &TaskReport| stopped_tasks.contains(&task.id);
         session.warn_all(
-            &wait_and_report_unready(&connection.client, &services, &node, None, interrupt).await?,
+            &wait_and_report_unready(&connection.client, &services, &node, was_stopped, interrupt)
+                .await?,
         );
 
         let at = snapshot.at;
