@@ -211,7 +211,8 @@ fn another_member_takes_over_when_the_creator_of_a_machine_is_killed() {
     // Its machine is still running, so the cluster replaces the member but does not destroy the
     // machine. The user does that.
     let spared = [driver.clone()].into();
-    wait_until(REPAIR_LIMIT, "as many members as containers, and the same", || agree(&spared));
+    // Both replacements install Docker, and the second one is requested only after a minute.
+    wait_until(WORK_LIMIT, "as many members as containers, and the same", || agree(&spared));
     sandbox.raptor(["prune", "--yes"]).limit(WORK_LIMIT).success();
     wait_until(REPAIR_LIMIT, "nothing left behind", || agree(&BTreeSet::new()));
     sandbox.raptor(["destroy", "--all", "--yes"]).limit(WORK_LIMIT).success();
