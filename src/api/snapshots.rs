@@ -209,7 +209,8 @@ pub struct VolumeRestoreResult {
     /// The volumes that stay as they are, because their last owner uses the same Docker engine.
     #[serde(default)]
     pub shared: BTreeSet<String>,
-    /// The tasks that were stopped to replace their data.
+    /// The tasks that were stopped while the data of their volumes was replaced. A late report can
+    /// still show them as ready, so a caller that waits for the services must ignore them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub stopped_tasks: BTreeSet<TaskId>,
 }
