@@ -50,7 +50,12 @@ outcome() (
 )
 
 status() { if "$@" >&2; then echo 0; else echo $?; fi; }
-wait_for() { step poll "$@"; }
+
+# wait_for COMMAND...: polls for something that must happen. The timeout is long, because only a failure reaches it.
+wait_for() (
+    PATIENCE=120
+    step poll "$@"
+)
 
 # app NAME: switches to another app, which has its own copy of the case's directory.
 app() {

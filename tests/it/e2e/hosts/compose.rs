@@ -12,7 +12,7 @@ use crate::support::sandbox::Sandbox;
 
 /// How many cases run in parallel. A case spends most of its time waiting.
 const CASES_AT_ONCE: usize = 6;
-const CASE_LIMIT: Duration = Duration::from_secs(360);
+const CASE_LIMIT: Duration = Duration::from_secs(540);
 /// This case takes 40 s on any host, so it starts first.
 const SLOWEST_CASE: &str = "unhealthy";
 

@@ -73,8 +73,9 @@ fn wait_for_servers(host: &Container, count: usize) {
 fn consul_keeps_its_data_when_most_or_all_servers_are_lost() {
     let site = Site::new();
     let sha256 = raptor_sys::files::sha256(File::open(binary()).unwrap()).unwrap();
+    // 5 is Consul's own default. With shorter timeouts, the leader steps down on a busy host.
     let variables = json!({
-        "raft_multiplier": 1, "recover_after_s": 5, "snapshot_s": 2, "trusted_users": ["77"],
+        "raft_multiplier": 5, "recover_after_s": 5, "snapshot_s": 2, "trusted_users": ["77"],
         "url": "file:///srv/consul", "sha256": sha256,
     });
     configure(&site.sandbox, &json!({"provision": {"variables": {"consul": variables}}}));

@@ -284,9 +284,11 @@ fn check_recreated_volume_is_rejected(standby: &Container) {
     standby.sh(
         "raptor service stop cut/db && docker volume rm cut_data && docker volume create cut_data",
     );
-    standby.sh("timeout 1 raptor service start cut/db || true");
+    // The command waits for a task that cannot start.
+    let start = standby.sh("raptor service start cut/db >/dev/null 2>&1 & echo $!");
     wait_until(WORK_LIMIT, "the refusal", || {
         let services = standby.sh("raptor services");
         if services.contains("was replaced by another") { Ok(()) } else { Err(services) }
     });
+    standby.sh(&format!("kill {} || true", start.trim()));
 }
