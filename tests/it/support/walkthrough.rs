@@ -13,7 +13,8 @@ use crate::support::sandbox::Sandbox;
 use crate::support::wait::wait_until;
 
 /// The longest time for one command, and for the cluster to reach a state that the page shows.
-const STEP_LIMIT: Duration = Duration::from_secs(360);
+/// On a busy host, a deploy needs minutes to build its images and copy them to the servers.
+const STEP_LIMIT: Duration = Duration::from_secs(540);
 
 /// Commands that only look at the cluster. A reader repeats them until the cluster has reacted, and
 /// so does the test. Every other command must succeed at once.
@@ -152,7 +153,7 @@ impl<'a> Walkthrough<'a> {
             }
         }
 
-        println!("$ {}\n{output}", command.line);
+        println!("$ {}  # {:.0?}\n{output}", command.line, run.took);
         Ok(())
     }
 
