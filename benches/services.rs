@@ -169,7 +169,8 @@ fn failover() {
     );
 }
 
-/// Deploys this benchmark's binary as a service whose tasks respond with `word`.
+/// Deploys this benchmark's binary as a service whose tasks respond with `word`. The port is
+/// declared as HTTP, because open connections to a plain TCP port stay with an old task.
 fn deploy(user: &User, port: u16, replicas: usize, word: &str) {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("compose.yaml");
@@ -181,7 +182,7 @@ services:
     provider: {{type: process, options: {{command: {} $$PORT}}}}
     environment: {{{WORD}: {word}}}
     user: '{}'
-    ports: ['{port}:8000']
+    ports: [{{published: {port}, target: 8000, app_protocol: http}}]
     deploy: {{replicas: {replicas}}}
 ",
         program.display(),
