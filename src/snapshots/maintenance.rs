@@ -36,7 +36,7 @@ impl LocalRepository {
 
         let mut options = PruneOptions::default();
         options.instant_delete = true;
-        options.keep_delete = Span::new();
+        options.keep_marked = Span::new();
         options.fast_repack = true;
         options.max_unused = LimitOption::Percentage(UNUSED_MAX);
         options.max_repack = LimitOption::Percentage(if has_free_space { 50 } else { 5 });

@@ -1,4 +1,4 @@
-//! Takes and restores snapshots of real directories, covering the pitfalls of `rustic_core` 0.13.
+//! Takes and restores snapshots of real directories, covering the pitfalls of `rustic_core` 0.14.
 
 mod sizes;
 

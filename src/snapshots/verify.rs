@@ -71,8 +71,10 @@ fn visit_index(
     mut visit: impl FnMut(Id) -> Result<(), SnapshotError>,
 ) -> Result<(), SnapshotError> {
     for id in repository.list::<IndexId>()? {
-        let index = repository.get_file::<IndexFile>(&id)?;
-        for pack in index.packs.iter().chain(&index.packs_to_delete) {
+        // Every field is named, so that a list that `rustic_core` adds cannot go unchecked.
+        let IndexFile { packs, packs_to_delete, packs_to_recover, supersedes: _ } =
+            repository.get_file(&id)?;
+        for pack in packs.iter().chain(&packs_to_delete).chain(&packs_to_recover) {
             for blob in pack.blobs.iter().filter(|blob| blob.tpe == kind) {
                 visit(*blob.id)?;
             }
