@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::stream::{FuturesOrdered, StreamExt as _};
 use raptor_model::NodeId;
 use raptor_sys::files::SocketPath;
 use raptor_sys::sync::lock;
@@ -26,8 +27,8 @@ use crate::tcp;
 /// The lower bound of the adaptive timeout for a member's response, however near the member is.
 const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_millis(400);
 
-/// The upper bound of the adaptive timeout. It also limits a probe, and the discovery of a member's
-/// endpoints.
+/// The upper bound of the adaptive timeout. It also limits a probe, and each step of the search
+/// for a member's endpoints.
 const RESPONSE_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 
 /// The extra time for a TCP handshake over the mesh, which lets a lost SYN be retransmitted.
@@ -47,8 +48,7 @@ const HEAD_SIZE_MAX: usize = 1024;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PeerPathState {
     Unknown,
-    /// A direct connection over the mesh is being tried. New connections wait a moment for the
-    /// result.
+    /// A direct connection over the mesh is being tried. New connections wait for the result.
     Searching,
     Mesh(PeerGatewayEndpoint),
     /// Connections are tunnelled through the agents. Contains the time at which to try a direct
@@ -138,10 +138,19 @@ impl PeerLink {
     /// Starts to find out whether the member is reachable over the mesh, if that is due, and waits
     /// a moment for the result. The caller's timeout should begin afterwards.
     pub(crate) async fn check_mesh_reachability(self: &Arc<Self>) {
-        if lock(&self.own_addresses).is_empty() {
-            return;
+        if self.has_mesh_interface() {
+            // The search continues in the background, and `connect_and_request` waits for it.
+            let _ = timeout(self.response_timeout(), self.find_path()).await;
         }
+    }
 
+    fn has_mesh_interface(&self) -> bool {
+        !lock(&self.own_addresses).is_empty()
+    }
+
+    /// Starts a search if one is due, and returns the path. Waits for the search only if no path is
+    /// known. Returns [`PeerPathState::Unknown`] if the search has failed.
+    async fn find_path(self: &Arc<Self>) -> PeerPathState {
         let is_due = self.path.send_if_modified(|path| {
             *path = match *path {
                 PeerPathState::Unknown => PeerPathState::Searching,
@@ -157,10 +166,8 @@ impl PeerLink {
         }
 
         let mut path = self.path.subscribe();
-        let found = path.wait_for(|path| *path != PeerPathState::Searching);
-        if timeout(self.response_timeout(), found).await.is_err() {
-            self.change_path(PeerPathState::Searching, PeerPathState::Streams(None));
-        }
+        let found = path.wait_for(|path| *path != PeerPathState::Searching).await;
+        found.map_or(PeerPathState::Unknown, |path| *path)
     }
 
     /// Changes the path to `to`, unless another task has changed it from `from` meanwhile.
@@ -169,11 +176,11 @@ impl PeerLink {
     }
 
     async fn search(self: Arc<Self>) {
-        let path = match timeout(RESPONSE_TIMEOUT_MAX, self.endpoint()).await {
-            Ok(Ok(Some(endpoint))) => PeerPathState::Mesh(endpoint),
-            Ok(Ok(None)) => PeerPathState::Streams(Some(Instant::now() + MESH_RETRY_DELAY)),
+        let path = match self.endpoint().await {
+            Ok(Some(endpoint)) => PeerPathState::Mesh(endpoint),
+            Ok(None) => PeerPathState::Streams(Some(Instant::now() + MESH_RETRY_DELAY)),
             // An agent is restarting, or the member is unreachable.
-            Ok(Err(_)) | Err(_) => PeerPathState::Unknown,
+            Err(_) => PeerPathState::Unknown,
         };
         self.path.send_replace(path);
     }
@@ -181,30 +188,55 @@ impl PeerLink {
     /// Finds a working mesh endpoint of the member. Returns `None` if the member responds through a
     /// stream, but not over the mesh.
     async fn endpoint(&self) -> io::Result<Option<PeerGatewayEndpoint>> {
-        let (_, greeting) = self.ask_by_stream(PeerRequest::Endpoints).await?;
-        let PeerResponse::Endpoints { addresses, token } = greeting.answer else { return Ok(None) };
+        // A ping also fails while an agent restarts. The restart closes this stream too, which
+        // tells it apart from a firewall.
+        let spare_stream = timeout(RESPONSE_TIMEOUT_MAX, self.open_stream()).await??;
+
+        let asking = self.ask_by_stream(PeerRequest::Endpoints);
+        let (_, greeting) = timeout(RESPONSE_TIMEOUT_MAX, asking).await??;
+        let PeerResponse::Endpoints { addresses, token } = &greeting.answer else {
+            return Ok(None);
+        };
 
         let own = lock(&self.own_addresses).clone();
-        let is_usable = |address: &SocketAddr| {
+        let is_usable = |address: &&SocketAddr| {
             own.iter().any(|own_address| own_address.is_ipv4() == address.is_ipv4())
         };
-        for address in addresses.into_iter().filter(is_usable) {
+        let mut pings = FuturesOrdered::new();
+        for &address in addresses.iter().filter(is_usable) {
             let endpoint =
-                PeerGatewayEndpoint { address, own_token: token, peer_token: greeting.token };
-            match self.ask_over_mesh(endpoint, PeerRequest::Ping).await {
-                Ok(_) => return Ok(Some(endpoint)),
-                Err(error) => {
-                    tracing::debug!(%address, %error, "cannot reach a member over the mesh; falling back to streams");
-                }
-            }
+                PeerGatewayEndpoint { address, own_token: *token, peer_token: greeting.token };
+            pings.push_back(async move { (endpoint, self.ping_over_mesh(endpoint).await) });
+        }
+        if pings.is_empty() {
+            return Ok(None);
+        }
+        while let Some((endpoint, result)) = pings.next().await {
+            let Err(error) = result else { return Ok(Some(endpoint)) };
+            tracing::debug!(address = %endpoint.address, %error, "cannot reach a member over the mesh");
+        }
+
+        let hello = Hello { token: None, request: PeerRequest::Endpoints };
+        let asking = self.greet(spare_stream, &hello, Instant::now());
+        let (_, confirmation) = timeout(RESPONSE_TIMEOUT_MAX, asking).await??;
+        if confirmation.answer != greeting.answer {
+            return Err(io::Error::other("the member's gateway has moved to other endpoints"));
         }
         Ok(None)
     }
 
-    /// Opens a connection and sends `request`, over the mesh if possible. This has no overall
-    /// timeout. Call [`Self::check_mesh_reachability`] first.
+    async fn ping_over_mesh(&self, endpoint: PeerGatewayEndpoint) -> io::Result<()> {
+        timeout(RESPONSE_TIMEOUT_MAX, self.ask_over_mesh(endpoint, PeerRequest::Ping)).await??;
+        Ok(())
+    }
+
+    /// Opens a connection and sends `request`. This has no overall timeout. Call
+    /// [`Self::check_mesh_reachability`] first.
+    ///
+    /// A stream breaks when either agent restarts, so it is used only if the mesh is known not to
+    /// work. A slow search or a single failure over the mesh does not show that.
     pub(crate) async fn connect_and_request(
-        &self,
+        self: &Arc<Self>,
         request: PeerRequest,
     ) -> io::Result<(Stream, PeerResponse)> {
         let path = *self.path.borrow();
@@ -215,6 +247,21 @@ impl PeerLink {
             // The member may have a new gateway, which listens on another port.
             self.change_path(path, PeerPathState::Unknown);
         }
+
+        if self.has_mesh_interface() && !matches!(path, PeerPathState::Streams(_)) {
+            // Wait for the member first, because the caller may wait longer than a search does.
+            self.ask_by_stream(PeerRequest::Ping).await?;
+            match self.find_path().await {
+                PeerPathState::Mesh(endpoint) => {
+                    return self.ask_over_mesh(endpoint, request).await;
+                }
+                PeerPathState::Streams(_) => {}
+                PeerPathState::Unknown | PeerPathState::Searching => {
+                    return Err(ErrorKind::HostUnreachable.into());
+                }
+            }
+        }
+
         let (stream, greeting) = self.ask_by_stream(request).await?;
         Ok((stream, greeting.answer))
     }
@@ -242,6 +289,12 @@ impl PeerLink {
 
     async fn ask_by_stream(&self, request: PeerRequest) -> io::Result<(Stream, HelloReply)> {
         let started = Instant::now();
+        let stream = self.open_stream().await?;
+        self.greet(stream, &Hello { token: None, request }, started).await
+    }
+
+    /// Asks the local agent for a stream to the member's gateway.
+    async fn open_stream(&self) -> io::Result<Stream> {
         let open = PrivilegedStep::OpenStream { agent: self.agent.clone(), node: self.node };
         let mut stream = UnixStream::from_std(open.run().await?.take_socket()?.into())?;
         // Nothing follows the HTTP head until the hello is sent, so this cannot read too much.
@@ -252,7 +305,7 @@ impl PeerLink {
                 return Err(ErrorKind::HostUnreachable.into());
             }
         }
-        self.greet(Stream::Unix(stream), &Hello { token: None, request }, started).await
+        Ok(Stream::Unix(stream))
     }
 
     async fn greet(

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use hyper::body::Incoming;
 use hyper::{Request, Response};
 use raptor_model::gateway::{
@@ -14,7 +15,7 @@ use raptor_model::gateway::{
 use raptor_model::identity::testing::key;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, copy_bidirectional};
-use tokio::net::{TcpStream, UnixListener, UnixStream};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout};
@@ -26,6 +27,7 @@ use crate::tests::fixture::{Browser, Fixture, TIMEOUT, Task, part, run, until};
 
 const GET: &str = "GET / HTTP/1.1\r\nhost: a\r\n\r\n";
 const POST: &str = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\n\r\nhi";
+const STREAM_ACCEPTED: &[u8] = b"HTTP/1.1 101 Switching Protocols\r\n\r\n";
 
 /// A member with a gateway, and a fake agent that carries streams to that gateway.
 pub(super) struct Member {
@@ -94,6 +96,17 @@ pub(super) fn part_on_mesh(protocol: Protocol, backends: &[Backend]) -> RoutingT
     part
 }
 
+/// Reads the HTTP head with which a gateway asks its agent for a stream.
+async fn read_stream_request(stream: UnixStream) -> io::Result<BufReader<UnixStream>> {
+    let mut stream = BufReader::new(stream);
+    let mut line = String::new();
+    while line != "\r\n" {
+        line.clear();
+        stream.read_line(&mut line).await?;
+    }
+    Ok(stream)
+}
+
 /// Carries a stream to `gateway`, as the agents do. While the member is dead, the stream stays open
 /// but carries nothing.
 pub(super) async fn pass_on(
@@ -102,14 +115,9 @@ pub(super) async fn pass_on(
     mut dies: watch::Receiver<bool>,
 ) {
     let passing = async {
-        let mut near = BufReader::new(near);
-        let mut line = String::new();
-        while line != "\r\n" {
-            line.clear();
-            near.read_line(&mut line).await?;
-        }
+        let mut near = read_stream_request(near).await?;
         let mut far = gateway.connect_peer("member".to_owned(), None).await?;
-        near.write_all(b"HTTP/1.1 101 Switching Protocols\r\n\r\n").await?;
+        near.write_all(STREAM_ACCEPTED).await?;
         copy_bidirectional(&mut near, &mut far).await?;
         io::Result::Ok(())
     };
@@ -182,14 +190,105 @@ async fn connections_over_the_mesh_need_no_agent_and_find_a_newer_gateway() {
     ask(&mut browser()).await;
     let newer = run(far.gateway.directory.path());
     until(async || far.gateway.has_ended()).await;
-    // The first connection finds the old port closed, and falls back to a stream.
-    ask(&mut browser()).await;
+    // This connection finds the old port closed.
     let mut open = browser();
     ask(&mut open).await;
     far.stop_agent();
     ask(&mut open).await;
     ask(&mut browser()).await;
     newer.abort();
+}
+
+#[tokio::test]
+async fn first_connection_to_a_slow_member_needs_no_agent_once_it_is_open() {
+    let task = task("far").await;
+    let far = Member::start(Protocol::Tcp, &[task.ready()]).await;
+    let near = Fixture::start().await;
+    let address =
+        near.put("member", part_on_mesh(Protocol::Tcp, &[far.backend()])).await[0].address;
+    let mut browser = Browser::new(address.unwrap());
+
+    far.is_dead.send_replace(true);
+    let stall = async {
+        until(async || near.in_flight(&far.backend().task).await > 0).await;
+        let started = Instant::now();
+        until(async || started.elapsed() > Duration::from_secs(1)).await;
+        far.is_dead.send_replace(false);
+    };
+    let (response, ()) = tokio::join!(browser.ask(GET), stall);
+    assert_eq!(response.unwrap().1, "far");
+
+    far.stop_agent();
+    until(async || far.agent.is_finished()).await;
+    assert_eq!(browser.ask(GET).await.unwrap().1, "far");
+}
+
+#[tokio::test]
+async fn member_that_is_unreachable_over_the_mesh_is_reached_through_the_agents() {
+    let task = task("far").await;
+    let far = Member::start(Protocol::Tcp, &[task.ready()]).await;
+    let near = Fixture::start().await;
+    // The kernel does not choose this source address, so no route goes through the mesh.
+    let mut part = part_on_mesh(Protocol::Tcp, &[far.backend()]);
+    part.machine.mesh_addresses = vec![Ipv4Addr::new(127, 0, 0, 2).into()];
+    let mut browser = Browser::new(near.put("member", part).await[0].address.unwrap());
+
+    assert_eq!(browser.ask(GET).await.unwrap().1, "far");
+
+    far.stop_agent();
+    until(async || far.agent.is_finished()).await;
+    browser.ask(GET).await.unwrap_err();
+}
+
+#[tokio::test]
+async fn restart_of_an_agent_is_not_taken_for_a_blocked_mesh() {
+    let task = task("far").await;
+    let far = Member::start(Protocol::Tcp, &[task.ready()]).await;
+    let near = Fixture::start().await;
+    let socket = far.directory.path().join("agent.sock");
+    std::fs::remove_file(&socket).unwrap();
+    let agent = UnixListener::bind(socket).unwrap();
+    let mesh = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address =
+        near.put("member", part_on_mesh(Protocol::Tcp, &[far.backend()])).await[0].address;
+    let mut browser = Browser::new(address.unwrap());
+
+    // The first agent names an endpoint, and exits while the gateway is pinging that endpoint.
+    let name_endpoint = async |stream| {
+        let mut stream = read_stream_request(stream).await?;
+        stream.write_all(STREAM_ACCEPTED).await?;
+        peer::receive::<Hello>(&mut stream).await?;
+        let token = serde_json::from_str("[1, 2]")?;
+        let answer = PeerResponse::Endpoints { addresses: vec![mesh.local_addr()?], token };
+        peer::send(&mut stream, &HelloReply { token, answer }).await
+    };
+    let agents = async {
+        let mut streams = FuturesUnordered::new();
+        let ping = loop {
+            tokio::select! {
+                stream = agent.accept() => streams.push(name_endpoint(stream.unwrap().0)),
+                Some(_) = streams.next() => {}
+                ping = mesh.accept() => break ping,
+            }
+        };
+        drop((streams, ping));
+
+        let mut streams = FuturesUnordered::new();
+        let pass_on = |stream| pass_on(stream, far.gateway.client.clone(), far.is_dead.subscribe());
+        loop {
+            tokio::select! {
+                stream = agent.accept() => streams.push(pass_on(stream.unwrap().0)),
+                Some(()) = streams.next() => {}
+            }
+        }
+    };
+    tokio::select! {
+        response = browser.ask(GET) => assert_eq!(response.unwrap().1, "far"),
+        () = agents => {}
+    }
+
+    // The second agent has exited too, and has closed its streams.
+    assert_eq!(browser.ask(GET).await.unwrap().1, "far");
 }
 
 #[tokio::test]
