@@ -26,12 +26,17 @@ while (1) { $client = $server->accept or next; fork or do { print $client $_ whi
 /// new connection.
 const CLIENT: &str = r#"use IO::Socket::INET; $| = 1; $SIG{PIPE} = 'IGNORE';
 sub open_one { IO::Socket::INET->new('127.0.0.1:8080') }
-$kept = open_one;
+sub ask {
+    ($name, $socket, $began) = (@_, time);
+    $is_answered = $socket && print($socket "hello\n") && <$socket> eq "hello\n";
+    $waited = time - $began;
+    print $is_answered ? "answered\n" : "lost $name connection after $waited s\n";
+    $is_answered
+}
+$kept = open_one or print "cannot connect\n";
 until (-e '/stop') {
-    for $socket ($kept, open_one) {
-        print $socket "hello\n" if $socket;
-        print $socket && <$socket> eq "hello\n" ? "answered\n" : "lost\n";
-    }
+    $kept = undef if $kept && !ask('the long-lived', $kept);
+    ask('a new', open_one);
     select undef, undef, undef, 0.05;
 }
 print "ended\n";
