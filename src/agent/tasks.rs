@@ -16,6 +16,7 @@ pub(crate) mod gate;
 pub(crate) mod handle;
 mod held_tasks;
 mod hidden_home;
+pub(crate) mod host_directories;
 pub(crate) mod known_app;
 pub(crate) mod known_task;
 pub(crate) mod logs;

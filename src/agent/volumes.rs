@@ -11,6 +11,7 @@ pub mod guard;
 mod holdings;
 pub(crate) mod kept;
 pub(crate) mod local;
+pub(crate) mod measure;
 mod memory_limit;
 pub(crate) mod moves;
 pub mod offsite;
@@ -95,8 +96,8 @@ pub(crate) struct VolumeState {
     /// Announces the name of an app whose volumes a restore or a move is about to use, or has
     /// changed. The app's scheduled snapshot is then cancelled and scheduled again.
     restored: watch::Sender<AppName>,
-    /// The snapshots that have been unpacked for a move to this member, keyed by app name.
-    staged: Mutex<BTreeMap<AppName, restore::staging::StagedSnapshots>>,
+    /// When a move to this member last had a snapshot unpacked, keyed by app name.
+    staged_moves: Mutex<BTreeMap<AppName, Instant>>,
     /// Enforces [`SCHEDULED_COPIERS_MAX`].
     copiers: Semaphore,
     /// The earliest time at which `volumes.max_rate` allows the next byte to be sent.
@@ -113,7 +114,7 @@ impl VolumeState {
             holders: lease_holder::LeaseHolders::default(),
             work: NamedLocks::default(),
             restored: watch::Sender::default(),
-            staged: Mutex::default(),
+            staged_moves: Mutex::default(),
             copiers: Semaphore::new(SCHEDULED_COPIERS_MAX),
             next_send_at: Mutex::new(Instant::now()),
         }

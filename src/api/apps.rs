@@ -29,6 +29,12 @@ pub struct PlanRequest {
     pub node: Option<NodeId>,
 }
 
+/// Asks which members would keep the copies of an app's data after a deploy
+/// (`POST /v1/apps/{app}/plan/copies`).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct PlanCopies(pub PlanRequest);
+
 /// Asks for the command line that runs a command inside an existing task
 /// (`POST /v1/apps/{app}/command`).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -43,7 +43,7 @@ pub mod watch;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use apps::{
-    CertificateStatus, CommandRequest, LogRecord, LogsRequest, PlanRequest, TaskCommand,
+    CertificateStatus, CommandRequest, LogRecord, LogsRequest, PlanCopies, PlanRequest, TaskCommand,
 };
 pub use client::{AGENT_OUTAGE_MAX, ApiClient, UpgradedStream};
 pub use controllers::{ControllerRun, ControllerStatus};

@@ -25,6 +25,7 @@ use raptor_planner::services::commands::AppCommand;
 use raptor_planner::services::evacuation::EvacuationPlan;
 use raptor_planner::services::member_report::{MemberReport, TaskAction};
 use raptor_planner::services::plan::MovePlan;
+use raptor_planner::services::plan::PlannedCopy;
 use raptor_planner::services::restore::{RestoreSnapshots, RestoreVolumes};
 use raptor_planner::services::status::{AppReports, AppStatus, TaskReport};
 use raptor_planner::services::survey::{Inventory, MemberInventory, Survey};
@@ -68,9 +69,9 @@ use crate::{
     CommandRequest, CopyImage, DocumentLogLine, EchoReport, EchoRequest, ExecEvent, ExecRequest,
     ExecStream, ExportImage, FindImages, FindLayers, GetImageVolumes, ImageContent, ImageReport,
     IssuedTicket, JsonLines, LayerReport, LoadReport, LocateImage, LogRecord, LogsRequest,
-    MeshView, MetricFamily, PinImage, PinnedImage, PlanRequest, PrefetchImage, Presence, SshInfo,
-    TagImage, TaskCommand, TerminalRequest, TicketRequest, TicketRow, UpgradedStream, VolumeReport,
-    VolumeRequest, WatchRequest, WatchUpdate, WriteRequest,
+    MeshView, MetricFamily, PinImage, PinnedImage, PlanCopies, PlanRequest, PrefetchImage,
+    Presence, SshInfo, TagImage, TaskCommand, TerminalRequest, TicketRequest, TicketRow,
+    UpgradedStream, VolumeReport, VolumeRequest, WatchRequest, WatchUpdate, WriteRequest,
 };
 
 /// A request to an agent's API. The implementing type determines the route and the type of the
@@ -195,6 +196,7 @@ routes! {
     GET    "/v1/apps"                         ListApps => Vec<AppStatus>, QUICK;
     GET    "/v1/apps/watch"                   WatchApps => VersionedApps<Vec<AppStatus>>, WATCH;
     POST   "/v1/apps/{app}/plan"              PlanRequest => Vec<Step>, SLOW;
+    POST   "/v1/apps/{app}/plan/copies"       PlanCopies => Vec<PlannedCopy>, SLOW;
     POST   "/v1/apps/{app}/changes"           AppCommand => CommandReceipt, SLOW;
     POST   "/v1/apps/{app}/changes/preview"   PreviewCommand => WriteRequest, QUICK;
     GET    "/v1/apps/{app}/secrets"           GetAppSecrets => StoredSecrets, SLOW;

@@ -217,7 +217,7 @@ pub struct VolumeRestoreResult {
 
 /// Recovers a volume from its latest snapshot on another member, together with the app's other
 /// volumes that had the same owner.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RecoverVolume {
     /// The name of the volume to recover.
     pub volume: String,

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// One volume on one member, as `GET /v1/volumes` lists it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(clippy::struct_excessive_bools, reason = "the JSON output has these keys")]
 pub struct VolumeReport {
     /// The volume's name. It is empty in a placeholder row, which only says why a member's volumes
     /// are unknown.
@@ -45,6 +46,12 @@ pub struct VolumeReport {
     /// engine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub engine: Option<String>,
+    /// True for a host directory that is at its own path, and not in raptor's storage.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_original: bool,
+    /// True for a host path that is on a network file system, or is a socket or a device.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_foreign: bool,
 }
 
 impl VolumeReport {
@@ -82,6 +89,8 @@ impl VolumeReport {
             lacks_data: false,
             is_empty: false,
             engine: None,
+            is_original: false,
+            is_foreign: false,
         }
     }
 }

@@ -147,7 +147,7 @@ impl GlobalArguments {
 }
 
 /// Each kind of consent, with the help of its flag.
-const CONSENT_HELP: [(Consent, &str); 9] = [
+const CONSENT_HELP: [(Consent, &str); 11] = [
     (Consent::MissingData, "Let a service start without data that it has had"),
     (Consent::FileDeletion, "Let a deploy delete files from a path that services write to"),
     (Consent::FileMerge, "Let a deploy merge files into a directory that a service has written"),
@@ -160,6 +160,8 @@ const CONSENT_HELP: [(Consent, &str); 9] = [
     ),
     (Consent::Overwrite, "Let a backup replace the apps and settings of a running cluster"),
     (Consent::NoSnapshot, "Update or remove an app even if its data cannot be snapshotted first"),
+    (Consent::FirstCopy, "Let a deploy begin to copy data that needs consent, such as over 10 GB"),
+    (Consent::LeaveHost, "Move a service away from a host directory that other programs may use"),
 ];
 
 /// The `--allow-` flags that were given.

@@ -40,6 +40,10 @@ pub enum Consent {
     Overwrite,
     /// An update or a removal continues although its snapshot has failed.
     NoSnapshot,
+    /// raptor begins to copy a large volume, or a host directory that it has not copied so far.
+    FirstCopy,
+    /// A service stops using a directory on its host, and continues with a copy on another member.
+    LeaveHost,
 }
 
 impl Consent {
@@ -55,6 +59,8 @@ impl Consent {
             Self::Privileged => "--allow-privileged",
             Self::Overwrite => "--allow-overwrite",
             Self::NoSnapshot => "--allow-no-snapshot",
+            Self::FirstCopy => "--allow-first-copy",
+            Self::LeaveHost => "--allow-leave-host",
         }
     }
 }

@@ -3,6 +3,7 @@
 
 pub(crate) mod backed_up;
 pub mod history;
+pub mod host_directories;
 pub mod lifecycle;
 pub mod list;
 pub mod offsite;
@@ -20,6 +21,7 @@ use raptor_api::{
     AgentError, ApiClient, ClientError, VolumeDriver, VolumeReport, VolumeRequest, WriteRequest,
 };
 use raptor_model::display::{abridged_list, format_bytes};
+use raptor_model::host_directory::is_host_directory;
 use raptor_model::sections::{APPS_SECTION, MACHINES_SECTION, VOLUME_HISTORIES_SECTION};
 use raptor_model::shell::quote_for_hint;
 use raptor_model::volume_history::PendingDeletion;
@@ -31,6 +33,7 @@ use raptor_planner::fields;
 use raptor_planner::services::deletions::pending_deletions;
 use raptor_planner::services::deploy::change_to_record_leftover_data;
 use raptor_planner::services::history_changes::DeletedVolume;
+use raptor_planner::services::host_directories::is_original;
 use raptor_planner::services::replication::{VolumeGroup, is_kept_with_copies, kept_volume_groups};
 use raptor_planner::services::volumes::{
     AppVolume, app_data_locations, app_volumes, project_volume_name,
@@ -70,7 +73,9 @@ pub(crate) fn volumes_exclusive_to_app(
         .iter()
         .filter(|report| report.apps.iter().any(|user| user == app) || has_history_there(report));
     let mut own: Vec<VolumeReport> = of_app.filter(is_own).cloned().collect();
-    own.retain(|report| report.name != project_volume_name(app));
+    own.retain(|report| {
+        report.name != project_volume_name(app) && !is_host_directory(&report.name)
+    });
     own.sort_by_key(|report| report.error.is_some());
     own
 }
@@ -137,7 +142,7 @@ pub(crate) fn describe_kept_data(
     for (id, name) in app_data_locations(app, &record) {
         let Some(member) = members.iter().find(|member| member.id == id) else { continue };
         let node = &member.name;
-        if DataKey::from(name.as_str()).is_host_path() {
+        if is_original(&record, &name) {
             let held = if record_left_data(document, id, &name, app).is_some() {
                 format!(
                     ". No rule removes the machine until you run `raptor volume rm {}`",
@@ -147,6 +152,11 @@ pub(crate) fn describe_kept_data(
                 String::new()
             };
             sentences.push(format!("{name} stays on {node}; raptor never deletes it{held}"));
+        } else if is_host_directory(&name) {
+            sentences.push(format!(
+                "the copy of {name} stays on {node}: `raptor volume rm {} --node {node}` deletes it",
+                quote_for_hint(&name)
+            ));
         } else if name == project_volume_name(app) {
             sentences.push(format!("the project directory stays on {node}: `raptor volume rm {name} --node {node}` deletes it"));
         }
@@ -175,8 +185,8 @@ fn record_left_data(
     change_to_record_leftover_data(&document.machines(), node, name, app)
 }
 
-/// Finds the machine on which a removed app has left the absolute `path`. Returns the machine's
-/// name, and the change that removes the record of that path.
+/// Finds the machine on which an app has left the absolute `path`. Returns the machine's name, and
+/// the change that removes the record of that path.
 fn forget_path(
     machines: &MachineRecords,
     path: &str,

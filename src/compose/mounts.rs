@@ -58,7 +58,9 @@ pub(super) fn read(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec) {
             };
             let Some(mut written) = written else { continue };
             written.target = normalise_target(spec, &written.target);
-            add_or_replace(&mut spec.mounts, resolve(reader, written, item.location));
+            let mount = resolve(reader, written, item.location);
+            read_copy_policy(reader, item, &mount);
+            add_or_replace(&mut spec.mounts, mount);
         }
     }
     if let Some(node) = map.get("tmpfs") {
@@ -91,6 +93,28 @@ pub(super) fn add_or_replace(mounts: &mut Vec<Mount>, mount: Mount) {
 }
 
 /// Parses the short syntax of a mount, `[SOURCE:]TARGET[:OPTIONS]`.
+/// Reads the replication settings in the `x-raptor` of a bind mount.
+fn read_copy_policy(reader: &mut Reader<'_>, item: &Node, mount: &Mount) {
+    let Some(map) = item.map() else { return };
+    reader.diagnostics.warn_of_misspelt_extensions(map, &["x-raptor"]);
+    let Some(node) = map.get("x-raptor") else { return };
+
+    let (MountSource::HostPath { path } | MountSource::Project { path, .. }) = &mount.source else {
+        let advice = "Write it in the volume's entry of the top-level `volumes`";
+        return reader.diagnostics.reject(
+            node.location,
+            "only a bind mount has `x-raptor`",
+            advice,
+        );
+    };
+    if let Some(failover) = node.get("failover") {
+        let advice = "Write it once, in `x-raptor.volumes` at the top of the file";
+        let reason = "the data of an app fails over together";
+        return reader.diagnostics.reject(failover.location, reason, advice);
+    }
+    resources::read_copy_policy(reader, path, node);
+}
+
 fn parse_short_syntax(reader: &mut Reader<'_>, node: &Node) -> Option<ParsedMount> {
     let text = reader.diagnostics.parse_text(node)?;
     let parts: Vec<&str> = text.split(':').collect();

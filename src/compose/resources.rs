@@ -94,8 +94,8 @@ fn is_unmanaged(volume: &VolumeSpec) -> bool {
 }
 
 /// Parses replication settings such as `{copies: 1, every: 5m, pause: 1s}`, and adds them to the
-/// app for the volume `key`. An empty `key` stands for the defaults of all volumes.
-fn read_copy_policy(reader: &mut Reader<'_>, key: &str, node: &Node) -> SnapshotPolicy {
+/// app for the volume or path `key`. An empty `key` stands for the defaults of all volumes.
+pub(super) fn read_copy_policy(reader: &mut Reader<'_>, key: &str, node: &Node) -> SnapshotPolicy {
     let diagnostics = &mut reader.diagnostics;
     let Some(map) = diagnostics.parse_section(node, fields::COPY_POLICY_KEYS) else {
         return SnapshotPolicy::default();
@@ -146,8 +146,8 @@ struct FailoverSetting<'n> {
     node: &'n Node,
 }
 
-/// Finds data that cannot move to another member in a failover: a writable host path, or a volume
-/// that raptor does not replicate. Returns the name of the service, and the path or the volume's
+/// Finds data that cannot move to another member in a failover: a host directory or a volume that
+/// raptor does not replicate. Returns the name of the service, and the path or the volume's
 /// key.
 fn find_immovable_data(app: &AppSpec) -> Option<(&str, &str)> {
     for (name, service) in &app.services {
@@ -156,7 +156,8 @@ fn find_immovable_data(app: &AppSpec) -> Option<(&str, &str)> {
         }
         for mount in &service.mounts {
             if let MountSource::HostPath { path } = &mount.source {
-                if mount.is_local_data() {
+                let policy = |key: &str| app.copy_policies.get(key).copied().unwrap_or_default();
+                if mount.is_local_data() && policy(path).or(policy("")).copies == Some(0) {
                     return Some((name, path));
                 }
             } else if let Some(key) = mount.volume()
@@ -210,7 +211,10 @@ pub(super) fn check_failover(reader: &mut Reader<'_>) {
         ("`failover` has no effect: only global services have this data".to_owned(), "Remove it")
     } else if let Some((service, data)) = find_immovable_data(app) {
         let reason = format!("`failover` cannot move {data}, which {service} uses");
-        (reason, "Use a volume that raptor copies; a host path may be mounted with `:ro`")
+        (
+            reason,
+            "Use a volume or a host directory that raptor copies, or mount a host path with `:ro`",
+        )
     } else {
         return;
     };

@@ -169,6 +169,9 @@ pub struct DataOwnership {
     pub unnamed_volumes: BTreeMap<String, UnnamedVolume>,
     /// What the members have reported about each absolute host path that a service mounts.
     pub host_paths: BTreeMap<String, HostPathRecord>,
+    /// The volumes that are copied whatever their size, by name. Either a user has allowed their
+    /// first copy, or they have grown since that copy.
+    pub allowed_copies: BTreeMap<String, bool>,
 }
 
 impl AppRecord {
@@ -378,6 +381,13 @@ pub struct HostPathRecord {
     /// then may a member create the path.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_new: bool,
+    /// Whether a deploy has announced that raptor copies the path.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_covered: bool,
+    /// Whether the path has turned out to hold no data of its member: it is on a network file
+    /// system, or is a socket or a device.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_foreign: bool,
 }
 
 /// The Docker Compose project whose data an app has taken over in place.

@@ -6,6 +6,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::host_directory::is_system_path;
 use crate::service::paths_overlap;
 
 /// Something that exists on one member, and ties services to that member.
@@ -57,7 +58,8 @@ impl DataKey {
     pub fn can_have_snapshots(&self) -> bool {
         match self {
             Self::Volume(_) | Self::ProjectPath(_) => true,
-            Self::HostPath(_) | Self::ExclusiveService(_) => false,
+            Self::HostPath(path) => !is_system_path(path),
+            Self::ExclusiveService(_) => false,
         }
     }
 

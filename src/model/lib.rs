@@ -62,6 +62,7 @@ pub mod field_path;
 pub mod gateway;
 pub mod hash_key;
 pub mod hook;
+pub mod host_directory;
 pub mod identity;
 pub mod image;
 pub mod ipv4_range;

@@ -356,11 +356,9 @@ impl ServiceSpec {
     }
 
     /// Returns whether the service writes data that a recovery can assign to another member. That
-    /// excludes host paths and global services.
+    /// excludes global services.
     pub fn has_recoverable_data(&self) -> bool {
-        let is_host_path = |mount: &Mount| matches!(mount.source, MountSource::HostPath { .. });
-        self.replicas != Replicas::Global
-            && self.mounts.iter().any(|mount| mount.is_local_data() && !is_host_path(mount))
+        self.replicas != Replicas::Global && self.has_local_data()
     }
 
     /// Returns the `USER` or `USER:GROUP`, by name or number, that the Compose file sets for the

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::app_names::AppName;
 use crate::data_key::DataKey;
 use crate::display::{format_bytes, printable_prefix};
+use crate::host_directory::is_valid_host_directory;
 use crate::identity::NodeId;
 use crate::lease::{FailoverStatus, LeaseReport};
 use crate::name::Name;
@@ -24,8 +25,7 @@ use crate::volume_history::ForkCheck;
 /// The shortest snapshot interval (`every`) that a Compose file may set.
 pub const INTERVAL_MIN: Duration = Duration::from_secs(10);
 
-/// The size in bytes above which a volume gets snapshots only if the Compose file explicitly sets
-/// `copies`.
+/// The size in bytes above which the first copy of a volume needs the user's consent.
 pub const AUTO_COPY_SIZE_MAX: u64 = 10_000_000_000;
 
 /// Returns whether `name` has only the characters that are allowed for volumes and snapshots:
@@ -46,7 +46,12 @@ pub fn is_valid_name(name: &str) -> bool {
         && is_plain_name(name)
 }
 
-/// The name of a volume or a snapshot that has passed [`is_valid_name`]. A message with an invalid
+/// Returns whether `name` is a [valid name](is_valid_name), or the path of a host directory.
+pub fn is_valid_volume(name: &str) -> bool {
+    is_valid_name(name) || is_valid_host_directory(name)
+}
+
+/// The name of a volume or a snapshot that has passed [`is_valid_volume`]. A message with an invalid
 /// name in a field of this type cannot be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
@@ -64,7 +69,7 @@ impl TryFrom<String> for DataName {
     type Error = InvalidDataName;
 
     fn try_from(name: String) -> Result<Self, Self::Error> {
-        if is_valid_name(&name) { Ok(Self(name)) } else { Err(InvalidDataName) }
+        if is_valid_volume(&name) { Ok(Self(name)) } else { Err(InvalidDataName) }
     }
 }
 
@@ -329,6 +334,10 @@ pub struct MemberReplicationReport {
     /// Why a failover does not happen, by app and owner. Only the two members that grant the
     /// owner's lease report this.
     pub failover_errors: BTreeMap<RepositoryId, String>,
+    /// Why the member does not keep the newest snapshot unpacked, by app and owner, although it is
+    /// the standby for a failover.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub cold_standbys: BTreeMap<RepositoryId, String>,
 }
 
 /// The replication state of one app's volumes, as their owner reports it.
@@ -366,15 +375,15 @@ pub struct OwnerReplicationReport {
 pub enum OmissionReason {
     /// The volume does not exist yet, because no task has needed it.
     NotCreated,
-    /// The volume should exist, but is missing on its owner.
+    /// The volume should exist, but is missing on its owner. A host directory also counts as
+    /// missing if it is suddenly empty, or if one of its file systems is not mounted.
     Missing,
     /// A writable mount such as `./data` has vanished from the project directory. No snapshot is
     /// taken, so that the latest snapshot still contains that path.
     PathMissing,
-    /// The volume is larger than [`AUTO_COPY_SIZE_MAX`], and the Compose file does not set
-    /// `copies`.
+    /// The volume is larger than [`AUTO_COPY_SIZE_MAX`], and nobody has allowed its first copy.
     TooLarge,
-    /// The owner's agent is not root, and so cannot read Docker's volumes.
+    /// The owner's agent is not root, and so cannot read the volume.
     Unreadable,
     /// The volume's changes need more space than the standby has, so nothing of the volume was
     /// sent.
@@ -422,7 +431,7 @@ impl fmt::Display for OmissionReason {
             Self::NotCreated => "no task has created it yet",
             Self::Missing => "it is missing on its owner",
             Self::PathMissing => "a path that services write is missing on its owner",
-            Self::TooLarge => "it has more than 10 GB, and its `x-raptor` does not set `copies`",
+            Self::TooLarge => "its first copy has more than 10 GB, and needs consent",
             Self::Unreadable => "the agent of its owner is not root, and cannot read it",
             Self::DoesNotFit { needed_bytes, free_bytes } => &format!(
                 "it needs about {}, and its standby has {} for snapshots",

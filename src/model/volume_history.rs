@@ -245,6 +245,10 @@ pub struct Generation {
     pub origin: DataOrigin,
     /// The value of [`AppVolumeHistories::app_removed_at`] when the generation began.
     pub app_removed_at: Option<Timestamp>,
+    /// For a host path, the [host directory](crate::host_directory) whose stored copy has the files.
+    /// That is the path itself, or a parent. `None` if the owner uses the original.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stored_in: Option<String>,
 }
 
 impl Generation {

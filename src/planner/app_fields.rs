@@ -31,7 +31,12 @@ impl Field<HostPathRecord> {
     /// Concurrent writes of an object are merged key by key, so a key that [`Self::set`] omits
     /// could keep another member's value.
     pub fn set_all(&self, state: &HostPathRecord) -> FieldChange {
-        self.set_json(json!({"lacking": state.lacking, "is_new": state.is_new}))
+        self.set_json(json!({
+            "lacking": state.lacking,
+            "is_new": state.is_new,
+            "is_covered": state.is_covered,
+            "is_foreign": state.is_foreign,
+        }))
     }
 }
 
@@ -112,6 +117,7 @@ impl OwnershipFields<'_> {
         global_volumes: BTreeMap<DataKey, BTreeSet<NodeId>>,
         unnamed_volumes: BTreeMap<String, UnnamedVolume>,
         host_paths: BTreeMap<String, HostPathRecord>,
+        allowed_copies: BTreeMap<String, bool>,
     });
 }
 

@@ -15,6 +15,7 @@ pub mod failover;
 pub mod forks;
 pub mod gateway_ownership;
 pub mod history_changes;
+pub mod host_directories;
 pub mod member_report;
 pub mod plan;
 pub mod replication;

@@ -48,6 +48,12 @@ pub use capture::{PauseOutcome, Writers};
 pub use error::SnapshotError;
 pub use files::{FileKind, LocalRepository, RepositoryFiles};
 pub use repository::SnapshotRepository;
-pub use room::{is_disk_nearly_full, is_low_on_space, size_without_holes, space_for_uploads};
+pub use room::{
+    is_disk_nearly_full, is_low_on_space, size_without_holes, space_beside_reserve,
+    space_for_uploads,
+};
+pub use unpack::UnpackOptions;
 pub use untrusted::PrivilegePolicy;
-pub use upload::{ConsistencyMethod, SnapshotRequest, SourceVolume, TakenSnapshot, take_snapshot};
+pub use upload::{
+    ConsistencyMethod, HostSource, SnapshotRequest, SourceVolume, TakenSnapshot, take_snapshot,
+};

@@ -11,9 +11,11 @@ use std::hash::{DefaultHasher, Hasher as _};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use data_encoding::BASE64;
+use raptor_model::host_directory::FILE_ENTRY;
 use raptor_sys::untrusted_files::open_below;
 use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::{Metadata, Node, NodeType};
@@ -26,6 +28,7 @@ use rustix::io::Errno;
 use serde_json::json;
 
 use crate::error::{SnapshotError, display_path};
+use crate::upload::SourceVolume;
 
 /// The maximum length of a path in a snapshot. It leaves space for the target directory within the
 /// kernel's limit.
@@ -116,6 +119,8 @@ impl FileStamp {
 pub(crate) struct VolumeRoot {
     pub(crate) handle: OwnedFd,
     path: PathBuf,
+    /// See [`crate::HostSource::file`].
+    pub(crate) file: Option<PathBuf>,
 }
 
 /// Returns whether `error` means that a file was removed or replaced after its directory was
@@ -125,12 +130,19 @@ pub(crate) fn is_file_gone_error(error: &io::Error) -> bool {
 }
 
 impl VolumeRoot {
-    pub(crate) fn new(path: &Path) -> Result<Self, SnapshotError> {
+    pub(crate) fn new(source: &SourceVolume) -> Result<Self, SnapshotError> {
+        let path = &source.directory;
         let opened = openat(CWD, path, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
-        Ok(Self {
-            handle: opened.map_err(SnapshotError::file("read", path))?,
-            path: path.to_owned(),
-        })
+        let handle = File::from(opened.map_err(SnapshotError::file("read", path))?);
+
+        let found = handle.metadata().map_err(SnapshotError::file("read", path))?;
+        if let Some(host) = &source.host
+            && (host.device, host.inode) != (found.dev(), found.ino())
+        {
+            return Err(SnapshotError::Deleted(source.name.clone()));
+        }
+        let file = source.host.as_ref().and_then(|host| host.file.clone());
+        Ok(Self { handle: handle.into(), path: path.clone(), file })
     }
 
     /// Returns whether the volume is still at its path, and has not been deleted or moved since it
@@ -160,7 +172,11 @@ impl VolumeRoot {
     pub(crate) fn open(&self, path: &Path) -> io::Result<File> {
         let mut names = path.iter();
         let _volume = names.next();
-        open_below(&self.handle, names.as_path())?.ok_or_else(|| Errno::NOENT.into())
+        let path = match &self.file {
+            Some(file) if names.as_path() == Path::new(FILE_ENTRY) => file,
+            _ => names.as_path(),
+        };
+        open_below(&self.handle, path)?.ok_or_else(|| Errno::NOENT.into())
     }
 
     /// Returns the restic node for a symlink, named pipe or device, without opening it.

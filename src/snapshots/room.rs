@@ -73,6 +73,16 @@ pub fn space_for_uploads(path: &Path) -> Option<RepositorySpace> {
     })
 }
 
+/// Returns how much an unpacked copy may add to a disk of `disk_bytes` that has `free_bytes`. Such a
+/// copy leaves the reserve to the apps, and some more to new snapshots.
+pub fn space_beside_reserve(free_bytes: u64, disk_bytes: u64) -> u64 {
+    free_bytes.saturating_sub(copy_floor(reserve_of(disk_bytes)))
+}
+
+fn copy_floor(reserve: u64) -> u64 {
+    reserve + reserve / 5
+}
+
 pub(crate) fn free_bytes(path: &Path) -> u64 {
     Disk::of(path).map_or(0, |disk| disk.free)
 }
@@ -99,6 +109,12 @@ impl SpaceGuard {
         let mut space_guard = Self::for_path(path);
         space_guard.floor = space_guard.floor.min(free_bytes(path) / 2);
         space_guard
+    }
+
+    /// Creates a guard for a copy that no app needs yet. See [`space_beside_reserve`].
+    pub(crate) fn for_spare_copy(path: &Path) -> Self {
+        let floor = Disk::of(path).map_or(0, |disk| copy_floor(disk.reserve));
+        Self { floor, ..Self::for_path(path) }
     }
 
     /// Accounts for a write of `bytes`. Fails if the write would leave too little free space on the

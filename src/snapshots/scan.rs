@@ -12,6 +12,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use data_encoding::HEXLOWER;
+use raptor_model::host_directory::{FILE_ENTRY, storage_name};
 use raptor_sys::os::mmap_writes_update_mtime;
 use rustic_core::Id;
 use rustic_core::repofile::Node;
@@ -42,6 +43,9 @@ pub(crate) struct ScannedVolume {
     /// Whether another file system is mounted inside the volume. A fanotify watch covers only one
     /// file system, so it cannot be used then.
     has_mounts: bool,
+    /// The paths that are not part of the volume. Like all paths, they begin with the name of its
+    /// top directory.
+    excluded: Vec<PathBuf>,
     /// The first path that was skipped because it is too long, too deep or too large for a
     /// snapshot.
     pub(crate) skipped: Option<PathBuf>,
@@ -196,18 +200,18 @@ impl Directory {
 impl ScannedVolume {
     /// Lists all files of a volume. They all start as [`EntryState::Changed`].
     pub(crate) fn open(source: &SourceVolume, scratch: &Path) -> Result<Self, SnapshotError> {
-        let root = VolumeRoot::new(&source.directory)?;
+        let root = VolumeRoot::new(source)?;
+        let top = PathBuf::from(storage_name(&source.name));
+        let excluded = source.host.iter().flat_map(|host| &host.excluded);
         let mut volume = Self {
             name: source.name.clone(),
             trusts_times: mmap_writes_update_mtime(&root.handle),
             root,
             shadow: ShadowLocations::new(scratch, &source.name, &source.directory)
                 .create_shadow()?,
-            tree: Directory {
-                entries: vec![Entry::new(source.name.as_ref())],
-                ..Directory::default()
-            },
+            tree: Directory { entries: vec![Entry::new(top.as_ref())], ..Directory::default() },
             has_mounts: false,
+            excluded: excluded.map(|path| top.join(path)).collect(),
             skipped: None,
         };
         volume.rescan(None)?;
@@ -227,7 +231,7 @@ impl ScannedVolume {
             self.skipped = None;
         }
 
-        let path = PathBuf::from(&self.name);
+        let path = PathBuf::from(storage_name(&self.name));
         let mut scan = Scan {
             top: fstat(&self.root.handle).map_err(SnapshotError::file("read", &path))?,
             path,
@@ -235,6 +239,8 @@ impl ScannedVolume {
             differences: Differences::default(),
             has_mounts: &mut self.has_mounts,
             skipped: &mut self.skipped,
+            excluded: &self.excluded,
+            file: self.root.file.as_deref(),
         };
         for top in &mut self.tree.entries {
             match scan.update(&self.root.handle, top, changes) {
@@ -307,6 +313,9 @@ struct Scan<'a> {
     differences: Differences,
     has_mounts: &'a mut bool,
     skipped: &'a mut Option<PathBuf>,
+    excluded: &'a [PathBuf],
+    /// The real name of the volume's only file, if the volume is a single file.
+    file: Option<&'a Path>,
 }
 
 impl Scan<'_> {
@@ -322,7 +331,14 @@ impl Scan<'_> {
         entry: &mut Entry,
         mut changes: Option<&Changes>,
     ) -> io::Result<bool> {
-        let name = if self.depth == 0 { OsStr::new(".") } else { &*entry.name };
+        if self.excluded.iter().any(|path| path.as_os_str() == self.path.as_os_str()) {
+            return Ok(false);
+        }
+        let name = match self.file {
+            _ if self.depth == 0 => OsStr::new("."),
+            Some(file) => file.as_os_str(),
+            None => &*entry.name,
+        };
         let mut stat = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
         let mut handle = None;
         if FileType::from_raw_mode(stat.st_mode).is_dir() {
@@ -333,7 +349,9 @@ impl Scan<'_> {
 
         let stamp = FileStamp::from(&stat);
         // Skip sockets, which are useless without the process that listens on them.
-        if stamp.kind.is_socket() {
+        if stamp.kind.is_socket()
+            || (self.file.is_some() && self.depth > 0 && !stamp.kind.is_file())
+        {
             return Ok(false);
         }
         if self.depth > DEPTH_MAX
@@ -354,7 +372,13 @@ impl Scan<'_> {
 
         if let Some(handle) = handle {
             let directory = entry.directory.get_or_insert_default();
-            directory.mark_names(&handle, stamp.inode, changes)?;
+            if self.file.is_none() {
+                directory.mark_names(&handle, stamp.inode, changes)?;
+            } else if let Some(file) = directory.entries.first_mut() {
+                file.is_marked = true;
+            } else {
+                directory.entries.push(Entry::new(FILE_ENTRY.as_ref()));
+            }
             self.update_marked(&handle, directory, changes)?;
         } else {
             entry.directory = None;

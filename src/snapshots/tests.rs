@@ -125,6 +125,7 @@ impl Fixture {
                 name: "db".into(),
                 directory: self.volume.clone(),
                 size_max: None,
+                host: None,
             }],
             scratch: self.root.path().join("scratch"),
             parent: self.last.as_ref().map(|last| last.id.clone()),
@@ -599,7 +600,7 @@ fn unpacking_over_the_snapshot_before_gives_the_same_as_the_volume() {
         let snapshot = taken.unwrap().snapshot.unwrap();
         fixture
             .repository()
-            .unpack_over(base.as_deref(), &snapshot.id, "db", &copy, PrivilegePolicy::Keep)
+            .unpack_over(base.as_deref(), &snapshot.id, "db", &copy, PrivilegePolicy::Keep.into())
             .unwrap();
         assert_eq!(tree(&copy), tree(&fixture.volume), "round {round}");
         base = Some(snapshot.id.clone());
@@ -622,7 +623,7 @@ fn unpacking_over_the_snapshot_before_reads_only_what_has_changed() {
     }
     fixture
         .repository()
-        .unpack_over(Some(&first.id), &second.id, "db", &copy, PrivilegePolicy::Keep)
+        .unpack_over(Some(&first.id), &second.id, "db", &copy, PrivilegePolicy::Keep.into())
         .unwrap();
     assert_eq!(tree(&copy), tree(&fixture.volume));
 }

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::{io, thread};
 
+use raptor_model::host_directory::storage_name;
 use raptor_sys::os::{mknod, syncfs};
 use raptor_sys::sync::lock;
 use rustic_core::repofile::{BlobType, Metadata, Node, NodeType, PackId};
@@ -80,6 +81,21 @@ struct Unpacker<'a> {
     warnings: Vec<String>,
 }
 
+/// The options of [`SnapshotRepository::unpack_over`].
+#[derive(Debug, Clone, Copy)]
+pub struct UnpackOptions {
+    /// Whether the files keep their privileges.
+    pub privileges: PrivilegePolicy,
+    /// Whether the disk's reserve must stay free, because no app needs the files yet.
+    pub spares_reserve: bool,
+}
+
+impl From<PrivilegePolicy> for UnpackOptions {
+    fn from(privileges: PrivilegePolicy) -> Self {
+        Self { privileges, spares_reserve: false }
+    }
+}
+
 impl SnapshotRepository {
     /// Restores `volume` from the snapshot with the ID `snapshot` into an empty directory, and
     /// syncs it to disk.
@@ -97,7 +113,7 @@ impl SnapshotRepository {
         volume: &str,
         directory: &Path,
     ) -> Result<Vec<String>, SnapshotError> {
-        self.unpack_over(None, snapshot, volume, directory, PrivilegePolicy::Keep)
+        self.unpack_over(None, snapshot, volume, directory, PrivilegePolicy::Keep.into())
     }
 
     /// Restores a volume like [`Self::unpack`], but writes only what differs from the snapshot
@@ -113,8 +129,9 @@ impl SnapshotRepository {
         snapshot: &str,
         volume: &str,
         directory: &Path,
-        privileges: PrivilegePolicy,
+        UnpackOptions { privileges, spares_reserve }: UnpackOptions,
     ) -> Result<Vec<String>, SnapshotError> {
+        let volume = &storage_name(volume);
         let failed = || SnapshotError::file("fill", directory);
         // Lock out other users until the end, so that nobody can plant a symlink where a file will
         // be written.
@@ -127,7 +144,11 @@ impl SnapshotRepository {
             let repository = repository.to_indexed()?;
             let mut unpacking = Unpacker {
                 repository: &repository,
-                space_guard: SpaceGuard::for_restore(directory),
+                space_guard: if spares_reserve {
+                    SpaceGuard::for_spare_copy(directory)
+                } else {
+                    SpaceGuard::for_restore(directory)
+                },
                 present: [(directory.to_owned(), ReusableEntry::Directory)].into(),
                 created: Vec::new(),
                 directories: Vec::new(),

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::slice;
 use std::time::{Duration, Instant};
 
+use raptor_model::host_directory::storage_name;
 use raptor_model::snapshot::{OmissionReason, RepositorySpace, Snapshot, SnapshotVolume};
 use raptor_model::time::millis;
 use raptor_sys::files::create_directory;
@@ -37,13 +38,45 @@ const CACHE_TIME: Duration = Duration::from_secs(24 * 3600);
 /// A volume to include in a snapshot.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SourceVolume {
-    /// The volume's name, which becomes its top-level directory in the snapshot.
+    /// The volume's name. Its [`storage_name`] becomes its top-level directory in the snapshot.
     pub name: String,
     /// The local directory that holds the volume's data.
     pub directory: PathBuf,
     /// The size in bytes, not counting holes, above which the volume is left out. `None` means no
     /// limit.
     pub size_max: Option<u64>,
+    /// The details of an original host directory, or `None` for any other volume.
+    pub host: Option<HostSource>,
+}
+
+/// The part of a directory on the host that belongs to a volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostSource {
+    /// The device of the directory when it was inspected. The snapshot fails if the path leads to
+    /// another directory now.
+    pub device: u64,
+    /// The inode of the directory when it was inspected.
+    pub inode: u64,
+    /// The name of the only file that belongs to the volume, if the volume is a single file. The
+    /// snapshot calls it [`raptor_model::host_directory::FILE_ENTRY`].
+    pub file: Option<PathBuf>,
+    /// The relative paths that are left out without being opened.
+    pub excluded: Vec<PathBuf>,
+}
+
+impl SourceVolume {
+    /// Creates the source for a whole `directory`, without a size limit.
+    pub fn new(name: &str, directory: PathBuf) -> Self {
+        Self { name: name.to_owned(), directory, size_max: None, host: None }
+    }
+
+    /// Returns the path of the volume's directory, or of its single file.
+    pub fn path(&self) -> PathBuf {
+        match self.host.as_ref().and_then(|host| host.file.as_ref()) {
+            Some(file) => self.directory.join(file),
+            None => self.directory.clone(),
+        }
+    }
 }
 
 /// The method by which a snapshot's files are made to reflect a single point in time.
@@ -134,7 +167,8 @@ fn take_what_can_be_copied(
     writers: &mut dyn Writers,
 ) -> Result<TakenSnapshot, SnapshotError> {
     let mut sources: Vec<&SourceVolume> = request.sources.iter().collect();
-    sources.sort_by_key(|source| &source.name);
+    // restic needs the entries of a directory in order.
+    sources.sort_by_cached_key(|source| storage_name(&source.name));
     sources.dedup_by_key(|source| source.name.clone());
 
     let mut left_out = BTreeMap::new();
@@ -307,7 +341,7 @@ fn write_snapshot(
         if !volume.root.is_in_place() {
             return Err(SnapshotError::Deleted(volume.name.clone()).into());
         }
-        file.paths.add(format!("/{}", volume.name));
+        file.paths.add(format!("/{}", storage_name(&volume.name)));
     }
     Ok(packs.save_snapshot(&file)?)
 }

@@ -1,5 +1,6 @@
 //! Reads the mounts that this process sees, in the format of `proc_pid_mountinfo(5)`.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -20,6 +21,33 @@ struct MountEntry {
     file_system: String,
     /// The options of the file system, joined by commas.
     super_options: String,
+}
+
+/// Where a file system keeps its files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FileSystemKind {
+    /// On a disk of this machine.
+    Local,
+    /// On another machine, or on the host of this virtual machine.
+    Network,
+    /// In memory, or in other file systems. The kernel may also generate them.
+    Virtual,
+}
+
+impl MountEntry {
+    fn kind(&self) -> FileSystemKind {
+        match self.file_system.as_str() {
+            "9p" | "afs" | "beegfs" | "ceph" | "cifs" | "glusterfs" | "lustre" | "nfs" | "nfs4"
+            | "smb3" | "smbfs" | "vboxsf" | "virtiofs" | "fuse.ceph-fuse" | "fuse.gcsfuse"
+            | "fuse.glusterfs" | "fuse.juicefs" | "fuse.rclone" | "fuse.s3fs"
+            | "fuse.seaweedfs" | "fuse.sshfs" => FileSystemKind::Network,
+            "autofs" | "cgroup" | "cgroup2" | "devpts" | "devtmpfs" | "mqueue" | "nsfs"
+            | "overlay" | "proc" | "ramfs" | "squashfs" | "sysfs" | "tmpfs" => {
+                FileSystemKind::Virtual
+            }
+            _ => FileSystemKind::Local,
+        }
+    }
 }
 
 /// A mounted cgroup hierarchy.
@@ -84,6 +112,26 @@ impl MountTable {
     /// Returns the path of every mount, in the order of the table.
     pub fn mount_points(self) -> impl Iterator<Item = PathBuf> {
         self.entries.into_iter().map(|entry| entry.mount_point)
+    }
+
+    /// Returns whether a file system is mounted at `path`. An automounter that has not mounted
+    /// anything does not count.
+    pub fn is_mount_point(&self, path: &Path) -> bool {
+        self.entries.iter().any(|entry| entry.mount_point == path && entry.file_system != "autofs")
+    }
+
+    /// Returns the mount point and the kind of the file system that has the real path `path`.
+    pub fn containing(&self, path: &Path) -> Option<(&Path, FileSystemKind)> {
+        // Of several mounts at one point, the last is visible.
+        let above = self.entries.iter().filter(|entry| path.starts_with(&entry.mount_point));
+        let entry = above.max_by_key(|entry| entry.mount_point.as_os_str().len())?;
+        Some((&entry.mount_point, entry.kind()))
+    }
+
+    /// Returns the mount point and the kind of each file system below the real path `directory`.
+    pub fn below(&self, directory: &Path) -> BTreeMap<&Path, FileSystemKind> {
+        let entries = self.entries_below(directory);
+        entries.map(|entry| (entry.mount_point.as_path(), entry.kind())).collect()
     }
 
     pub(crate) fn cgroups(&self) -> impl Iterator<Item = CgroupMount<'_>> {

@@ -203,6 +203,7 @@ async fn check_copier(
                 name: "data".to_owned(),
                 directory: path("volume"),
                 size_max: None,
+                host: None,
             }],
             consistency: ConsistencyMethod::Stopped,
             scratch: path("scratch"),
@@ -225,6 +226,7 @@ async fn check_copier(
             volume: "data".to_owned(),
             directory: path("restored"),
             privileges: PrivilegePolicy::Keep,
+            spares_reserve: false,
         }))
         .await
     };

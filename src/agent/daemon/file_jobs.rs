@@ -14,13 +14,16 @@ use crate::tasks::data_directories::{
     ExchangeDirectories, FindObstructingMount, RemoveDirectory, ReplaceDirectory,
 };
 use crate::tasks::data_guard::{CreateBindSource, FindMissingPaths};
+use crate::tasks::host_directories::{FindForeignPaths, FindSingleFiles, InspectOriginal};
 use crate::tasks::nested_mounts::request::ClaimRequest;
 use crate::tasks::nested_mounts::{PinMounts, UnpinMounts};
 use crate::tasks::project_directory::{ApplyProject, RemoveCopies};
 use crate::tasks::task_spec::ApplySecretPermissions;
 use crate::upgrade::library::{AddRelease, SelectRelease};
-use crate::volumes::local::{ExchangePaths, MeasureDirectories};
+use crate::volumes::local::ExchangePaths;
+use crate::volumes::measure::MeasureDirectories;
 use crate::volumes::project_restore::PruneProject;
+use crate::volumes::restore::original::{PrepareOriginal, ReplaceOriginal};
 
 /// Performs the job from standard input, reports its result, and exits.
 ///
@@ -45,6 +48,11 @@ fn dispatch(request: &FileJobRequest) -> anyhow::Result<Value> {
         FindMissingPaths::NAME => perform::<FindMissingPaths>,
         FindObstructingMount::NAME => perform::<FindObstructingMount>,
         ApplySecretPermissions::NAME => perform::<ApplySecretPermissions>,
+        FindForeignPaths::NAME => perform::<FindForeignPaths>,
+        FindSingleFiles::NAME => perform::<FindSingleFiles>,
+        InspectOriginal::NAME => perform::<InspectOriginal>,
+        PrepareOriginal::NAME => perform::<PrepareOriginal>,
+        ReplaceOriginal::NAME => perform::<ReplaceOriginal>,
         MeasureDirectories::NAME => perform::<MeasureDirectories>,
         MeasureSpace::NAME => perform::<MeasureSpace>,
         PinMounts::NAME => perform::<PinMounts>,

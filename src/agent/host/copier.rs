@@ -66,6 +66,8 @@ pub struct UnpackVolumeJob {
     /// Whether the unpacked files keep their privileges. They are dropped for an untrusted
     /// snapshot.
     pub privileges: PrivilegePolicy,
+    /// Whether the disk's reserve must stay free, because no app needs the files yet.
+    pub spares_reserve: bool,
 }
 
 /// Resumes the tasks that were paused for a snapshot, if the guard process that should resume them

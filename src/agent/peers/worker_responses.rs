@@ -30,7 +30,7 @@ use raptor_api::{
 };
 use raptor_model::manifest::{is_normal_relative_path, path_in_app_directory};
 use raptor_model::root_cause::innermost_message;
-use raptor_model::snapshot::{is_plain_name, is_valid_name};
+use raptor_model::snapshot::{is_plain_name, is_valid_name, is_valid_volume};
 use raptor_model::{DataKey, TaskId};
 use raptor_planner::services::member_report::MemberReport;
 use raptor_planner::services::restore::RestoreSnapshots;
@@ -366,12 +366,13 @@ fn bind_report(worker: &Worker, report: &mut MemberReport) {
     // A worker is never a standby or a grantor.
     report.copies.repositories.clear();
     report.copies.failover_errors.clear();
+    report.copies.cold_standbys.clear();
 }
 
 fn bind_volumes(worker: &Worker, volumes: &mut Vec<VolumeReport>) {
     // This name is not a `DataName`, because even an honest member lists directories such as
     // `lost+found`.
-    volumes.retain(|volume| volume.name.is_empty() || is_valid_name(&volume.name));
+    volumes.retain(|volume| volume.name.is_empty() || is_valid_volume(&volume.name));
     for volume in volumes {
         volume.node = Some(worker.member.name.clone());
         volume.apps.retain(|app| worker.grant.apps.contains(app));

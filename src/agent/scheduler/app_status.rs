@@ -11,6 +11,7 @@ use raptor_model::{
 };
 use raptor_planner::problems::apps::AppCondition;
 use raptor_planner::problems::members::MemberCondition;
+use raptor_planner::services::host_directories::binding_owners;
 use raptor_planner::services::member_report::{MemberReport, MemberTask};
 use raptor_planner::services::plan::FetchView;
 use raptor_planner::services::status::{
@@ -38,7 +39,7 @@ impl KnownApp {
         AppView {
             name: name.to_owned(),
             home: self.record.intent.node,
-            volumes: self.record.owners.clone(),
+            volumes: binding_owners(&self.record),
             moves: self.record.intent.moves.clone(),
             is_member_missing,
             is_quiet: false,

@@ -10,11 +10,12 @@ use raptor_api::one_off::{PlaceRun, RunPlace};
 use raptor_api::snapshots::PlanMoves;
 use raptor_api::{AgentError, PlanRequest};
 use raptor_model::{AppName, AppRecord, AppRecords, Attempt, JobTrigger, Status};
+use raptor_planner::services::AppView;
+use raptor_planner::services::host_directories::binding_owners;
 use raptor_planner::services::plan::{
     MemberViews, MovePlan, MovePlanner, forecast_drain, members_with_load, place_one_off,
 };
 use raptor_planner::services::status::AppReports;
-use raptor_planner::services::{AppView, Step, dry_run};
 use raptor_store::secrets::Vault;
 use raptor_sys::clock::wall_clock;
 use tokio::sync::watch;
@@ -22,6 +23,13 @@ use tokio::sync::watch;
 use crate::cluster::observations::FleetObservation;
 use crate::scheduler::deploy_arrivals::DeployArrivals;
 use crate::scheduler::membership::Membership;
+
+/// The state of an app and of the members right after a deploy that has not happened.
+pub(crate) struct AssumedDeploy {
+    pub(crate) view: AppView,
+    pub(crate) record: AppRecord,
+    pub(crate) members: MemberViews,
+}
 use crate::tasks::known_app::KnownApp;
 
 /// How long the coordinator delays planning moves after a member has become reachable, so that
@@ -78,17 +86,17 @@ impl SchedulerHandle {
         Ok(self.views.borrow().clone())
     }
 
-    /// Returns the steps that would follow if the revision in `request` were deployed now. Call
+    /// Returns the planner's input if the revision in `request` were deployed now. Call
     /// this on the coordinator, which alone knows all tasks. The members are taken from `seen` if
     /// the coordinator has not planned yet.
-    pub(crate) fn dry_run(
+    pub(crate) fn assume_deploy(
         &self,
         vault: &Vault,
         app: &AppName,
         record: Option<&AppRecord>,
         request: &PlanRequest,
         seen: &FleetObservation,
-    ) -> Result<Vec<Step>, AgentError> {
+    ) -> Result<AssumedDeploy, AgentError> {
         let mut record = record.cloned().unwrap_or_default();
         record.intent.desired = Attempt::new(&request.revision, 1);
         record.failed.remove(&record.intent.desired);
@@ -104,7 +112,7 @@ impl SchedulerHandle {
             record.intent.stopped.remove(job);
         }
 
-        let known = KnownApp::read(&Arc::new(record), vault, None);
+        let known = KnownApp::read(&Arc::new(record.clone()), vault, None);
         if !known.specs.contains_key(&request.revision) {
             return Err(AgentError::Invalid("this member cannot read the revision".to_owned()));
         }
@@ -118,7 +126,7 @@ impl SchedulerHandle {
         } else {
             members_with_load(members, views.values().filter(|other| other.name != *app))
         };
-        Ok(dry_run(view, &possible))
+        Ok(AssumedDeploy { view, record, members: possible })
     }
 
     /// Plans which services and data must move to fulfil `request`. Call this on the coordinator,
@@ -155,7 +163,7 @@ impl SchedulerHandle {
 
             // These fields come from the record, because the view predates what its own round has
             // written.
-            let volumes = record.owners.clone();
+            let volumes = binding_owners(record);
             let last_good = record.last_good.clone();
             let failed = record.failed.keys().cloned().collect();
 
@@ -234,7 +242,7 @@ impl SchedulerHandle {
 
         // The owners come from the record, because the view predates what its own round has
         // written.
-        let view = AppView { volumes: record.owners.clone(), ..view.clone() };
+        let view = AppView { volumes: binding_owners(record), ..view.clone() };
         let (node, volumes) = place_one_off(&view, members, service)
             .map_err(|error| rejection(&error.to_string()))?;
         let name = members.get(&node).ok_or_else(|| rejection("its member has left"))?.name.clone();

@@ -57,6 +57,10 @@ pub(super) fn standby_changes(
 
     let mut changes = Vec::from_iter(snapshot_members_change(app, record, seen, reports));
     changes.extend(replicating_members_change(app, record, seen, reports));
+    let repositories = reports.values().flat_map(|known| &known.report.copies.repositories);
+    for name in replication::grown_volumes(app, record, repositories) {
+        changes.push(OwnershipFields(app).allowed_copies().entry(&name).set(&true));
+    }
     // Without a revision that this version can read, the groups are unknown.
     if !view.revisions.contains_key(view.target_revision()) {
         return changes;

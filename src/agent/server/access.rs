@@ -26,7 +26,7 @@ use raptor_api::snapshots::{
 };
 use raptor_api::usage::{GetOwnUsage, GetOwnUsageHistory};
 use raptor_api::{
-    AgentError, CopyImage, ExportImage, FindImages, FindLayers, PinImage, PlanRequest,
+    AgentError, CopyImage, ExportImage, FindImages, FindLayers, PinImage, PlanCopies, PlanRequest,
     PrefetchImage, Request, TagImage,
 };
 use raptor_machines::config::AcceptConfig;
@@ -73,6 +73,7 @@ static MEMBER_ROUTES: RouteList = routes_of![
     GetOwnUsageHistory,
     GetBlob,
     PlanRequest,
+    PlanCopies,
     PlaceRun,
     PlanMoves,
     PlanWithout,

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::scheduler::handle::AssumedDeploy;
 use futures_util::Stream;
 use futures_util::future::join_all;
 use futures_util::stream::unfold;
@@ -19,7 +20,9 @@ use raptor_api::request::{
     VersionedApps, WatchApps,
 };
 use raptor_api::snapshots::PlanMoves;
-use raptor_api::{AgentError, CommandRequest, LogRecord, LogsRequest, PlanRequest, TaskCommand};
+use raptor_api::{
+    AgentError, CommandRequest, LogRecord, LogsRequest, PlanCopies, PlanRequest, TaskCommand,
+};
 use raptor_model::snapshot::VolumeProtectionStatus;
 use raptor_model::timeouts::MEMBER_RESPONSE_TIMEOUT;
 use raptor_model::{
@@ -32,6 +35,7 @@ use raptor_planner::services::Step;
 use raptor_planner::services::desired::with_pre_start_jobs;
 use raptor_planner::services::plan::MovePlan;
 use raptor_planner::services::plan::Pace;
+use raptor_planner::services::plan::{PlannedCopy, dry_run, plan_copies};
 use raptor_planner::services::status::{
     AppReport, AppReports, AppState, AppStatus, ServiceKind, ServiceReport, TaskReport,
     TaskStateSummary,
@@ -78,6 +82,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .json(watch)
         .json(poll_tasks)
         .json(plan)
+        .json(plan_first_copies)
         .json(plan_moves)
         .json(plan_without)
         .json(command)
@@ -557,12 +562,34 @@ async fn plan(agent: AgentContext, request: PlanRequest) -> Result<Vec<Step>, Ag
         if let Some(node) = other_coordinator(&agent).await? {
             return agent.api().call_with_timeout(RESPONSE_TIMEOUT, node, &request).await;
         }
-        own_reports(&agent, Some(&request.app))?;
-        let records = agent.cluster().apps();
-        let seen = agent.cluster().observe_fleet().await?;
-        agent.dry_run(&request.app, records.get(&request.app).map(AsRef::as_ref), &request, &seen)
+        let AssumedDeploy { view, members, .. } = assume_deploy(&agent, &request).await?;
+        Ok(dry_run(view, &members))
     })
     .await
+}
+
+async fn plan_first_copies(
+    agent: AgentContext,
+    request: PlanCopies,
+) -> Result<Vec<PlannedCopy>, AgentError> {
+    retry_while_unavailable(|| async {
+        if let Some(node) = other_coordinator(&agent).await? {
+            return agent.api().call_with_timeout(RESPONSE_TIMEOUT, node, &request).await;
+        }
+        let AssumedDeploy { view, record, members } = assume_deploy(&agent, &request.0).await?;
+        Ok(plan_copies(view, record, &members))
+    })
+    .await
+}
+
+async fn assume_deploy(
+    agent: &AgentContext,
+    request: &PlanRequest,
+) -> Result<AssumedDeploy, AgentError> {
+    own_reports(agent, Some(&request.app))?;
+    let records = agent.cluster().apps();
+    let seen = agent.cluster().observe_fleet().await?;
+    agent.assume_deploy(&request.app, records.get(&request.app).map(AsRef::as_ref), request, &seen)
 }
 
 async fn own_command(

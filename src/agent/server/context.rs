@@ -16,7 +16,6 @@ use raptor_machines::config::{AcceptConfig, ArtefactDirectory, Home};
 use raptor_model::{AppName, AppRecord, NodeId, SecretKey};
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::machines::fleet::forecast::plan_with_replacements;
-use raptor_planner::services::Step;
 use raptor_store::secrets::{Decryptor, Vault};
 use tokio::sync::watch;
 
@@ -39,7 +38,7 @@ use crate::peers::caller::Caller;
 use crate::peers::client::PeerClient;
 use crate::ring::{RingContext, RingState};
 use crate::scheduler::forecast::{ForecastContext, forecast};
-use crate::scheduler::handle::SchedulerHandle;
+use crate::scheduler::handle::{AssumedDeploy, SchedulerHandle};
 use crate::scheduler::member_link::{AgentLink, MemberLink};
 use crate::server::peer_limit::PeerLimit;
 use crate::server::presence::PresenceTable;
@@ -356,16 +355,16 @@ impl AgentContext {
         Ok(families)
     }
 
-    /// Returns the steps that the scheduler would take if the revision of `app` in `request` were
+    /// Returns the planner's input if the revision of `app` in `request` were
     /// deployed now.
-    pub(crate) fn dry_run(
+    pub(crate) fn assume_deploy(
         &self,
         app: &AppName,
         record: Option<&AppRecord>,
         request: &PlanRequest,
         seen: &FleetObservation,
-    ) -> Result<Vec<Step>, AgentError> {
-        self.parts.scheduler.dry_run(&self.parts.features.vault, app, record, request, seen)
+    ) -> Result<AssumedDeploy, AgentError> {
+        self.parts.scheduler.assume_deploy(&self.parts.features.vault, app, record, request, seen)
     }
 
     /// Returns the certificate status of every hostname that is published over HTTPS.

@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use raptor_api::error::format_error_chain;
 use raptor_api::request::{
     CreateVolume, ListOwnVolumes, ListVolumes, RemoveOwnVolume, RemoveVolume,
 };
 use raptor_api::{AgentError, VolumeDriver, VolumeReport, VolumeRequest, WriteRequest};
+use raptor_model::host_directory::is_valid_host_directory;
 use raptor_model::timeouts::MEMBER_QUERY_TIMEOUT;
 use raptor_model::{EventKind, MachineAccess, Member, NodeId, Status};
 use raptor_planner::machines::ADOPTED_COMPUTE_TYPE;
@@ -76,7 +78,10 @@ async fn list(agent: VolumeContext, _: ListVolumes) -> Result<Vec<VolumeReport>,
         // The volume of a global service is omitted once its member is gone, because nothing waits
         // for it.
         if name(node).is_some() || !volume.ownership_keys.is_empty() {
-            let named = VolumeReport::named(&volume.name, VolumeDriver::of(&volume));
+            let named = VolumeReport {
+                is_original: volume.is_original,
+                ..VolumeReport::named(&volume.name, VolumeDriver::of(&volume))
+            };
             all.push(unreachable_report(node, VolumeReport { apps: vec![volume.app], ..named }));
         }
     }
@@ -125,8 +130,20 @@ async fn create(agent: VolumeContext, request: CreateVolume) -> Result<(), Agent
     let CreateVolume(volume) = &request;
     match other_member(&agent, volume).await? {
         Some(node) => agent.api.call(node, &request).await,
+        None if is_valid_host_directory(&volume.name) => {
+            accept_original(&agent, &volume.name).await
+        }
         None => OwnVolumes::of(&agent).create(volume.driver, &volume.name).await,
     }
+}
+
+/// Accepts the directory at `path` as it is, if an app that may run on this member has data there.
+async fn accept_original(agent: &VolumeContext, path: &str) -> Result<(), AgentError> {
+    if app_volumes(&agent.cluster.apps()).iter().all(|volume| volume.name != path) {
+        return Err(AgentError::NotFound(format!("no app writes to {path}")));
+    }
+    let accepted = agent.data_guard.accept_original(path).await;
+    accepted.map_err(|error| AgentError::Unavailable(format_error_chain(&error)))
 }
 
 async fn remove(agent: VolumeContext, request: RemoveVolume) -> Result<(), AgentError> {

@@ -16,12 +16,14 @@ use std::time::UNIX_EPOCH;
 use raptor_api::VolumeDriver;
 use raptor_machines::config::Home;
 use raptor_machines::config::artefact_directory::digest_of;
+use raptor_model::host_directory::storage_name;
 use raptor_model::manifest::project_paths;
 use raptor_model::service::{Mount, MountSource, Replicas, Runtime, VolumeSpec};
 use raptor_model::shell::quote_for_hint;
-use raptor_model::{AppName, AppRecord, DataKey, Labels, TaskSpec, Timestamp};
+use raptor_model::{AppName, AppRecord, DataKey, Labels, NodeId, TaskSpec, Timestamp};
 use raptor_planner::services::volumes::{
-    driver_change_error, name_unnamed_volumes, project_volume_name, restore_marker_name,
+    driver_change_error, mounted_host_directories, name_unnamed_volumes, project_volume_name,
+    restore_marker_name,
 };
 use raptor_runtime::{TaskError, TaskRuntime};
 use raptor_sys::async_fs;
@@ -31,6 +33,10 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinError;
 
 use crate::process::file_job::{FileJob, FileJobError};
+use crate::tasks::host_directories::{
+    Baseline, InspectOriginal, Original, StoredPath, StoredPaths, find_stored_paths,
+    redirect_mounts,
+};
 use crate::tasks::runtime_watch::format_runtime_error;
 use crate::tasks::task_directories::TaskDirectories;
 
@@ -50,9 +56,10 @@ pub(crate) enum DataError {
     )]
     UnfinishedRestore { volume: String },
     #[error(
-        "the volume {volume} {}: run `raptor volume recover {volume}` to restore its copy, or `raptor \
-         volume create {volume}` to start again without it",
-        if *is_replaced { "was replaced by another" } else { "is missing" }
+        "the volume {volume} {state}: run `raptor volume recover {quoted}` to restore its copy, or \
+         `raptor volume create {quoted}` to start again without it",
+        state = if *is_replaced { "was replaced by another" } else { "is missing" },
+        quoted = quote_for_hint(volume)
     )]
     VolumeLost { volume: String, is_replaced: bool },
     #[error("{}", driver_change_error(volume, *wants_docker))]
@@ -65,6 +72,13 @@ pub(crate) enum DataError {
     PathLost { path: String },
     #[error("{path} does not exist on its member: mount or create it there")]
     PathNotCreated { path: String },
+    #[error(
+        "{path} lacks the file system that was mounted at {}: mount it, or run `raptor volume create {}` \
+         to go on without it",
+        point.display(),
+        quote_for_hint(path)
+    )]
+    Unmounted { path: String, point: PathBuf },
     #[error("{}", format_runtime_error(.0))]
     Runtime(TaskError),
     #[error(transparent)]
@@ -99,11 +113,12 @@ impl DataGuard {
     /// paths.
     ///
     /// This also names the unnamed volumes in `spec`, so the task's image must already be on this
-    /// member.
+    /// member. The host directories that the member `me` has in its own storage replace their paths.
     pub(crate) async fn verify_task_data(
         &self,
         runtime: &dyn TaskRuntime,
         record: &AppRecord,
+        me: NodeId,
         spec: &mut TaskSpec,
     ) -> Result<(), DataError> {
         let image_volumes = runtime.image_volumes(spec).await.map_err(DataError::Runtime)?;
@@ -138,6 +153,11 @@ impl DataGuard {
             }
         }
 
+        let services = std::iter::once(&spec.service);
+        let stored = find_stored_paths(&self.volumes, record, me, services).await?;
+        self.check_host_directories(record, me, spec, &stored).await?;
+        mount_stored_paths(spec, &stored);
+
         let mut absent = missing_paths(spec).await?;
         for mount in &spec.service.mounts {
             if let MountSource::HostPath { path } = &mount.source
@@ -147,6 +167,96 @@ impl DataGuard {
             }
         }
         Ok(())
+    }
+
+    /// Fails if a host directory that the task mounts is incomplete.
+    async fn check_host_directories(
+        &self,
+        record: &AppRecord,
+        me: NodeId,
+        spec: &TaskSpec,
+        stored: &StoredPaths,
+    ) -> Result<(), DataError> {
+        let app = spec.id.app();
+        for volume in mounted_host_directories(app, record, &spec.service) {
+            let name = volume.name;
+            if volume.node == Some(me)
+                && exists(&self.volumes.join(restore_marker_name(&name))).await
+            {
+                return Err(DataError::UnfinishedRestore { volume: name });
+            }
+
+            // The root file system cannot be missing.
+            let mounts = self.baseline(&name, app, record).await.mounts;
+            if volume.is_original
+                && mounts.iter().any(|point| point.parent().is_some())
+                && let (Original::Unmounted(point), _) =
+                    self.inspect_original(&name, app, record).await?
+            {
+                return Err(DataError::Unmounted { path: name, point });
+            }
+        }
+
+        for StoredPath { volume, .. } in stored.values() {
+            let key = self.volume_key(VolumeDriver::Directory, volume);
+            let is_present = exists(key.as_ref()).await;
+            let identity = directory_identity(key.as_ref());
+            if !is_present || self.is_lost(&key, app, record, Some(&identity)).await {
+                return Err(DataError::VolumeLost {
+                    volume: volume.clone(),
+                    is_replaced: is_present,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the state of the original host directory `path`, and what it was when `app` last
+    /// found it in order.
+    pub(crate) async fn inspect_original(
+        &self,
+        path: &str,
+        app: &AppName,
+        record: &AppRecord,
+    ) -> Result<(Original, Baseline), DataError> {
+        let baseline = self.baseline(path, app, record).await;
+        let mounts = baseline.mounts.clone();
+        let job = InspectOriginal { home: self.home.clone(), path: path.to_owned(), mounts };
+        Ok((job.run().await?, baseline))
+    }
+
+    async fn baseline(&self, path: &str, app: &AppName, record: &AppRecord) -> Baseline {
+        let note = self.note_path(&baseline_key(path), app, record);
+        let json = async_fs::read(note).await.unwrap_or_default();
+        serde_json::from_slice(&json).unwrap_or_default()
+    }
+
+    /// Remembers that the original host directory `path` is in order with this `baseline`.
+    pub(crate) async fn record_baseline(
+        &self,
+        path: &str,
+        app: &AppName,
+        record: &AppRecord,
+        baseline: &Baseline,
+    ) -> Result<(), DataError> {
+        let json = serde_json::to_string(baseline).unwrap_or_default();
+        self.record_data(&baseline_key(path), app, record, json).await
+    }
+
+    /// Accepts the original host directory `path` as it is now, for all apps.
+    pub(crate) async fn forget_baselines(&self, path: &str) -> Result<(), DataError> {
+        for note in self.note_files(&baseline_key(path)) {
+            async_fs::remove_file(&note).await.map_err(FileError::new("remove", &note))?;
+        }
+        Ok(())
+    }
+
+    /// Accepts the original host directory `path` as it is now, and creates it if it is missing.
+    pub(crate) async fn accept_original(&self, path: &str) -> Result<(), DataError> {
+        if !FindMissingPaths([path.to_owned()].into()).run().await?.is_empty() {
+            CreateBindSource { home: self.home.clone(), path: path.into() }.run().await?;
+        }
+        self.forget_baselines(path).await
     }
 
     /// Fails if the app has used the volume `name` only with the other driver (Docker volume
@@ -178,7 +288,9 @@ impl DataGuard {
         mount: &Mount,
         path: &str,
     ) -> Result<(), DataError> {
+        // A path in raptor's storage is a new part of a stored host directory.
         let is_new = spec.service.replicas == Replicas::Global
+            || Path::new(path).starts_with(&self.volumes)
             || record.ownership.host_paths.get(path).is_some_and(|known| known.is_new);
         if exists(&self.note_path(path, spec.id.app(), record)).await {
             return Err(DataError::PathLost { path: path.to_owned() });
@@ -187,7 +299,20 @@ impl DataGuard {
             return Err(DataError::PathNotCreated { path: path.to_owned() });
         }
         CreateBindSource { home: self.home.clone(), path: path.into() }.run().await?;
-        self.record_data(path, spec.id.app(), record, String::new()).await
+        self.record_host_path(path, spec.id.app(), record).await
+    }
+
+    /// Records that `app` has data at the host path `path`, unless that is in raptor's storage.
+    async fn record_host_path(
+        &self,
+        path: &str,
+        app: &AppName,
+        record: &AppRecord,
+    ) -> Result<(), DataError> {
+        if Path::new(path).starts_with(&self.volumes) {
+            return Ok(());
+        }
+        self.record_data(path, app, record, String::new()).await
     }
 
     /// Records the volumes and host paths of a task that has been created, but has not started yet.
@@ -211,7 +336,7 @@ impl DataGuard {
             if let MountSource::HostPath { path } = &mount.source
                 && mount.is_local_data()
             {
-                self.record_data(path, spec.id.app(), record, String::new()).await?;
+                self.record_host_path(path, spec.id.app(), record).await?;
             }
         }
         Ok(())
@@ -222,7 +347,7 @@ impl DataGuard {
     pub(crate) fn volume_key(&self, driver: VolumeDriver, name: &str) -> String {
         match driver {
             VolumeDriver::Docker => name.to_owned(),
-            VolumeDriver::Directory => self.volumes.join(name).display().to_string(),
+            VolumeDriver::Directory => self.volumes.join(storage_name(name)).display().to_string(),
         }
     }
 
@@ -340,6 +465,30 @@ impl DataGuard {
         let labels = runtime.volume_labels(name).await.map_err(DataError::Runtime)?;
         Ok(labels.as_ref().map(docker_volume_identity))
     }
+}
+
+/// Returns the key of the note that holds the [`Baseline`] of the host directory `path`.
+fn baseline_key(path: &str) -> String {
+    format!("baseline of {path}")
+}
+
+/// Makes a task mount the `stored` places instead of their host paths. A process gets a directory as
+/// a volume, because its user may not enter raptor's storage otherwise.
+fn mount_stored_paths(spec: &mut TaskSpec, stored: &StoredPaths) {
+    if spec.service.runtime == Runtime::Process {
+        for mount in &mut spec.service.mounts {
+            if let MountSource::HostPath { path } = &mount.source
+                && let Some(place) = stored.get(path).filter(|place| !place.is_file)
+            {
+                let name = storage_name(&place.volume);
+                let volume = VolumeSpec { name: Some(name.clone()), ..VolumeSpec::default() };
+                spec.volumes.insert(name.clone(), volume);
+                let subpath = Some(place.subpath.clone()).filter(|subpath| !subpath.is_empty());
+                mount.source = MountSource::Volume { name, subpath };
+            }
+        }
+    }
+    redirect_mounts(&mut spec.service, stored);
 }
 
 fn other_driver(driver: VolumeDriver) -> VolumeDriver {
@@ -510,7 +659,12 @@ mod tests {
         let mut spec: TaskSpec = serde_json::from_value(spec).unwrap();
         let runtime = FakeRuntime::default();
         guard
-            .verify_task_data(&runtime, record, &mut spec)
+            .verify_task_data(
+                &runtime,
+                record,
+                raptor_model::identity::testing::key(1).node_id(),
+                &mut spec,
+            )
             .await
             .map_err(|error| format_error_chain(&error))?;
         guard

@@ -25,7 +25,7 @@ use raptor_planner::services::DrainState;
 use raptor_planner::services::desired::{owning_service, stops_first};
 use raptor_planner::services::failover::needs_lease;
 use raptor_planner::services::replication::has_volume_moved_away;
-use raptor_planner::services::volumes::name_unnamed_volumes;
+use raptor_planner::services::volumes::{mounted_host_directories, name_unnamed_volumes};
 use raptor_runtime::{DEFAULT_STOP_GRACE, TaskError, TaskErrorCause};
 use raptor_sys::lease_file;
 use raptor_sys::retry::retry_until;
@@ -228,10 +228,12 @@ impl TaskRunner {
         self.pass_gate(&spec).await?;
         let runtime = self.watch.runtime.as_ref();
         let record = self.record();
-        let admitted = self.context.guard.verify_task_data(runtime, &record, &mut spec);
+        let admitted =
+            self.context.guard.verify_task_data(runtime, &record, self.context.me, &mut spec);
         self.unless_stopped(admitted).await??;
 
-        if needs_lease(&revision, &spec.service) && !mounted_volumes(&spec).is_empty() {
+        let has_data = spec.service.has_local_data() || !mounted_volumes(&spec).is_empty();
+        if needs_lease(&revision, &spec.service) && has_data {
             self.update(|task| task.needs_lease = true);
             spec.lease = Some(self.unless_stopped(self.await_lease()).await??);
         }
@@ -262,6 +264,11 @@ impl TaskRunner {
         let service = owning_service(self.id.service());
         let mut names: Vec<String> =
             mounted_volumes(spec).into_iter().map(|(.., name)| name).collect();
+        // The mounts in `spec` may already lead to stored copies.
+        if let Some(declared) = self.task.borrow().service() {
+            let directories = mounted_host_directories(app, &self.record(), declared);
+            names.extend(directories.into_iter().map(|volume| volume.name));
+        }
         if spec.service.replicas == Replicas::Global {
             // Each member has its own volumes of a global service, regardless of who owned them
             // before.

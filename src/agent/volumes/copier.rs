@@ -17,7 +17,7 @@ use bytes::Bytes;
 use raptor_api::AgentError;
 use raptor_snapshots::{
     FileKind, LocalRepository, PauseOutcome, PrivilegePolicy, RepositoryFiles, SnapshotError,
-    SnapshotRepository, TakenSnapshot, Writers, take_snapshot,
+    SnapshotRepository, TakenSnapshot, UnpackOptions, Writers, take_snapshot,
 };
 use raptor_sys::file_lock::wait_for_directory;
 use serde::Serialize;
@@ -215,7 +215,9 @@ impl CopyJob for UnpackVolumeJob {
             Some(&self.scratch.join("cache")),
         );
         let base = self.base.as_deref();
-        repository.unpack_over(base, &self.snapshot, &self.volume, &self.directory, self.privileges)
+        let options =
+            UnpackOptions { privileges: self.privileges, spares_reserve: self.spares_reserve };
+        repository.unpack_over(base, &self.snapshot, &self.volume, &self.directory, options)
     }
 }
 

@@ -10,6 +10,7 @@ use raptor_model::volume_history::ForkCheck;
 use raptor_model::{AppName, AppRecord, AppRecords, DataKey, EventKind, Name, NodeId};
 use raptor_planner::problems::faults::Fault;
 use raptor_planner::services::forks::{Leftover, leftovers_on};
+use raptor_planner::services::host_directories::had_original;
 use raptor_planner::services::volumes::AppVolume;
 use raptor_sys::async_fs;
 use raptor_sys::clock::wall_clock;
@@ -146,7 +147,9 @@ async fn save_fork(
     for leftover in leftovers {
         known_contents.extend(leftover.history.earlier_content_hashes().cloned());
         if volumes.iter().all(|volume| volume.name != leftover.name) {
-            volumes.extend(leftover.current_replicated_volume());
+            let is_original = had_original(record, &leftover.name, leftover.generation.owner);
+            let current = leftover.current_replicated_volume();
+            volumes.extend(current.map(|volume| AppVolume { is_original, ..volume }));
         }
     }
 

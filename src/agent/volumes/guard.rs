@@ -12,6 +12,8 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use raptor_api::AgentError;
+use raptor_model::host_directory::{is_system_path, storage_name};
+use raptor_planner::services::host_directories::written_host_paths;
 use raptor_snapshots::{PauseOutcome, SnapshotError, SourceVolume};
 use raptor_sys::docker::{DockerClient, DockerError};
 use raptor_sys::error::SystemError;
@@ -69,8 +71,11 @@ pub(super) async fn find_writers(
 
     let mut processes = agent.host.running_processes(&agent.home).await?;
     let is_source = |name: &str| sources.iter().any(|source| source.name == name);
+    let is_stored = |name: &str| sources.iter().any(|source| storage_name(&source.name) == name);
+    let reaches_source = |path: &Path| sources.iter().any(|source| reaches(path, source));
     processes.retain(|(spec, _)| {
-        data_guard::mounted_volumes(spec).iter().any(|volume| is_source(&volume.2))
+        data_guard::mounted_volumes(spec).iter().any(|volume| is_stored(&volume.2))
+            || written_host_paths(&spec.service).any(|path| reaches_source(path.as_ref()))
     });
 
     let client = DockerClient::new(agent.host.docker_binary());
@@ -81,9 +86,9 @@ pub(super) async fn find_writers(
         listed => listed.map_err(|error| unavailable(&error))?.unwrap_or_default(),
     };
     let writes = |mount: &Mount| {
-        let is_inside = sources.iter().any(|source| mount.source.starts_with(&source.directory));
         mount.is_written
-            && (is_inside || (mount.source.as_os_str().is_empty() && is_source(&mount.name)))
+            && (reaches_source(&mount.source)
+                || (mount.source.as_os_str().is_empty() && is_source(&mount.name)))
     };
     containers.retain(|container| {
         container.state == "running" && container.mounts.iter().flatten().any(writes)
@@ -93,6 +98,21 @@ pub(super) async fn find_writers(
         containers: containers.into_iter().map(|container| container.id).collect(),
         process_groups: processes.into_iter().map(|(_, group)| group).collect(),
     })
+}
+
+/// Returns whether a mount of `path` gives access to files of `source`.
+///
+/// A mount of a parent counts only for a host directory, and not if it is a path of the system. A
+/// tool that mounts `/` could otherwise block every move.
+fn reaches(path: &Path, source: &SourceVolume) -> bool {
+    let real = source.path();
+    if source.host.is_none() {
+        return path.starts_with(real);
+    }
+
+    let is_data = path.is_absolute() && !is_system_path(&path.to_string_lossy());
+    let overlaps = |other: &Path| path.starts_with(other) || (is_data && other.starts_with(path));
+    overlaps(&real) || overlaps(source.name.as_ref())
 }
 
 /// Fails with a conflict if a running container or process can write to one of `sources`.

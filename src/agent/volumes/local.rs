@@ -1,23 +1,27 @@
 //! Lists, creates, replaces and removes the volumes of this member: directories for processes, and
 //! Docker volumes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::error::format_error_chain;
 use raptor_api::{AgentError, VolumeDriver, VolumeReport};
+use raptor_model::host_directory::{is_valid_host_directory, storage_name};
 use raptor_model::sealed::SEALED_REFERENCE;
 use raptor_model::snapshot::is_plain_name;
-use raptor_model::{AppRecord, AppRecords, ClusterId, NodeId};
+use raptor_model::{AppName, AppRecord, AppRecords, ClusterId, NodeId};
+use raptor_planner::services::forks::leftovers_on;
+use raptor_planner::services::host_directories::had_original;
+use raptor_planner::services::survey::DataSize;
 use raptor_planner::services::volumes::{
     AppVolume, app_volumes, is_internal_volume, restore_marker_name,
 };
-use raptor_snapshots::size_without_holes;
+use raptor_snapshots::space_beside_reserve;
 use raptor_store::secrets::Vault;
 use raptor_sys::docker::{DockerClient, DockerError};
 use raptor_sys::error::SystemError;
@@ -27,21 +31,20 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::host::Host;
+use crate::host::disk_space::MeasureSpace;
 use crate::process::file_job::{FileJob, LONG_TIMEOUT};
 use crate::tasks::data_directories::{
     ExchangeDirectories, FindObstructingMount, RemoveDirectory, ReplaceDirectory,
 };
 use crate::tasks::data_guard::{DataGuard, directory_identity, docker_volume_identity};
+use crate::tasks::host_directories::Original;
 use crate::tasks::project_directory::has_lost_path;
 use crate::tasks::project_directory::parts::PathSelection;
 use crate::volumes;
 use crate::volumes::VolumeContext;
+use crate::volumes::measure::MeasureDirectories;
 
 const NAME_LENGTH_MAX: usize = 128;
-
-/// The most files that are counted to measure a volume. The size of a volume with more files is
-/// unknown.
-const FILES_MAX: usize = 200_000;
 
 /// How long the Docker engine may take to respond. Other members wait longer for the list of
 /// volumes, so that they learn that it is the engine which hangs.
@@ -60,6 +63,8 @@ pub(crate) struct OwnVolumes {
     pub(crate) guard: DataGuard,
     pub(crate) me: NodeId,
     pub(crate) apps: Arc<AppRecords>,
+    /// The deployed and the removed apps.
+    all_apps: Arc<AppRecords>,
     pub(crate) vault: Arc<Vault>,
 }
 
@@ -87,6 +92,7 @@ impl OwnVolumes {
             guard: agent.data_guard.clone(),
             me: agent.cluster.me(),
             apps: agent.cluster.apps(),
+            all_apps: agent.cluster.apps_with_removed(),
             vault: Arc::clone(&agent.vault),
         }
     }
@@ -109,8 +115,10 @@ impl OwnVolumes {
             });
         }
         let mut identities = BTreeMap::new();
+        let host_names = self.host_directory_names();
         for entry in entries.into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
+            let name = host_names.get(&name).cloned().unwrap_or(name);
             let identity = directory_identity(&entry.path());
             let mounted =
                 used.iter().find(|volume| volume.name == name && volume.node == Some(self.me));
@@ -157,7 +165,9 @@ impl OwnVolumes {
             }
         }
 
-        for volume in used.into_iter().filter(|volume| volume.node == Some(self.me)) {
+        let originals = self.list_originals(&used).await;
+        let own = used.into_iter().filter(|volume| volume.node == Some(self.me));
+        for volume in own.filter(|volume| !volume.is_original) {
             let driver = VolumeDriver::of(&volume);
             let found = reports
                 .iter_mut()
@@ -182,6 +192,7 @@ impl OwnVolumes {
             });
         }
 
+        reports.extend(originals);
         if problem.is_some() {
             reports.push(VolumeReport {
                 error: problem,
@@ -192,13 +203,92 @@ impl OwnVolumes {
         timeout_at(deadline, with_sizes(reports.clone())).await.unwrap_or(reports)
     }
 
+    /// Returns the path of each host directory of an app, by its [`storage_name`].
+    fn host_directory_names(&self) -> BTreeMap<String, String> {
+        let keys = self.all_apps.values().flat_map(|record| record.data.histories.keys());
+        let paths = keys.filter(|key| key.is_host_path());
+        paths.map(|path| (storage_name(path.as_str()), path.to_string())).collect()
+    }
+
+    /// Lists the original host directories that apps use on this member, and those that may have
+    /// writes which the current data lacks.
+    async fn list_originals(&self, used: &[AppVolume]) -> Vec<VolumeReport> {
+        let current =
+            used.iter().filter(|volume| volume.is_original && volume.node == Some(self.me));
+        let mut wanted: Vec<_> =
+            current.map(|volume| (volume.name.clone(), &volume.app, true)).collect();
+        for (app, record) in self.all_apps.iter() {
+            let former =
+                leftovers_on(app, record, self.me).into_iter().map(|leftover| leftover.name);
+            let former = former.filter(|name| had_original(record, name, self.me));
+            wanted.extend(former.map(|name| (name, app, false)));
+        }
+
+        let mut reports = BTreeMap::<String, VolumeReport>::new();
+        for (name, app, is_used) in wanted {
+            if !reports.contains_key(&name) {
+                reports.insert(name.clone(), self.describe_original(&name, app).await);
+            }
+            if let Some(report) = reports.get_mut(&name).filter(|_| is_used) {
+                report.apps.push(app.clone());
+            }
+        }
+        reports.into_values().collect()
+    }
+
+    async fn describe_original(&self, name: &str, app: &AppName) -> VolumeReport {
+        let report = VolumeReport {
+            path: name.to_owned(),
+            is_original: true,
+            ..VolumeReport::named(name, VolumeDriver::Directory)
+        };
+        let record = self.all_apps.get(app).cloned().unwrap_or_default();
+        let inspection = timeout(MEASURE_TIMEOUT, self.guard.inspect_original(name, app, &record));
+        let error = match inspection.await {
+            Ok(Ok((Original::Missing, _))) => "it is missing".to_owned(),
+            Ok(Ok((Original::Unmounted(point), _))) => {
+                format!("nothing is mounted at {}", point.display())
+            }
+            Ok(Ok((Original::Found(found), baseline))) if found.is_emptied(&baseline) => {
+                "it is suddenly empty".to_owned()
+            }
+            Ok(Ok((Original::Foreign, _))) => return VolumeReport { is_foreign: true, ..report },
+            // The snapshots report why a directory cannot be inspected.
+            _ => return report,
+        };
+        VolumeReport { error: Some(error), is_missing: true, ..report }
+    }
+
+    /// Returns how much an unpacked copy may add to the disk of the volumes of `driver`, or `None` if
+    /// that is unknown.
+    pub(crate) async fn space_for_copies(&self, driver: VolumeDriver) -> Option<u64> {
+        #[derive(Deserialize)]
+        struct EngineInfo {
+            #[serde(rename = "DockerRootDir")]
+            root: PathBuf,
+        }
+
+        let directory = match driver {
+            VolumeDriver::Directory => {
+                self.directory.ancestors().find(|path| path.exists())?.into()
+            }
+            VolumeDriver::Docker => {
+                let client = DockerClient::new(self.docker_binary);
+                let info = async { client.engine().await?.get::<EngineInfo>("/info").await };
+                timeout(ENGINE_TIMEOUT, info).await.ok()?.ok()??.root
+            }
+        };
+        let (free_bytes, disk_bytes) = MeasureSpace(directory).run().await.ok()??;
+        Some(space_beside_reserve(free_bytes, disk_bytes))
+    }
+
     /// Creates a volume unless it exists, and lets the apps that use it start with it. Existing
-    /// data is not changed.
+    /// data is not changed. For a host directory, this and the methods below concern the stored copy.
     pub(crate) async fn create(&self, driver: VolumeDriver, name: &str) -> Result<(), AgentError> {
         check_name(name)?;
         let uses = self.uses(driver, name);
         if driver == VolumeDriver::Directory {
-            create_directory(&self.directory.join(name))
+            create_directory(&self.directory.join(storage_name(name)))
                 .map_err(|error| AgentError::Unavailable(format_error_chain(&error)))?;
         } else if self.locate_files(driver, name).await?.is_none() {
             let declared = uses.iter().find_map(|volume| {
@@ -270,8 +360,9 @@ impl OwnVolumes {
     /// Removes a volume with its data. Fails while an app uses the volume on this member.
     pub(crate) async fn remove(&self, driver: VolumeDriver, name: &str) -> Result<(), AgentError> {
         check_name(name)?;
-        let uses =
-            self.uses(driver, name).into_iter().filter(|volume| volume.node == Some(self.me));
+        let mut uses = self.uses(driver, name);
+        uses.retain(|volume| volume.node == Some(self.me) && !volume.is_original);
+        let uses = uses.into_iter();
         let apps = uses.map(|volume| volume.app).collect::<Vec<_>>().join(", ");
         if !apps.is_empty() {
             return Err(AgentError::Conflict(format!(
@@ -281,12 +372,13 @@ impl OwnVolumes {
         }
 
         match driver {
-            VolumeDriver::Directory => match RemoveDirectory(self.directory.join(name)).run().await
-            {
-                Ok(true) => Ok(()),
-                Ok(false) => Err(AgentError::NotFound(format!("there is no volume {name}"))),
-                Err(error) => Err(volumes::unavailable(&error)),
-            },
+            VolumeDriver::Directory => {
+                match RemoveDirectory(self.directory.join(storage_name(name))).run().await {
+                    Ok(true) => Ok(()),
+                    Ok(false) => Err(AgentError::NotFound(format!("there is no volume {name}"))),
+                    Err(error) => Err(volumes::unavailable(&error)),
+                }
+            }
             VolumeDriver::Docker => {
                 let removed = self.docker(&["volume", "rm", "--", name]).await;
                 if removed.is_err() && matches!(self.locate_files(driver, name).await, Ok(None)) {
@@ -426,7 +518,7 @@ impl OwnVolumes {
         name: &str,
     ) -> Result<Option<VolumeLocation>, AgentError> {
         if driver == VolumeDriver::Directory {
-            let directory = self.directory.join(name);
+            let directory = self.directory.join(storage_name(name));
             let identity = directory_identity(&directory);
             return Ok(directory
                 .exists()
@@ -483,12 +575,16 @@ pub(crate) enum VolumeLocation {
 
 /// Adds each volume's size to its report, if the size can be measured.
 async fn with_sizes(mut reports: Vec<VolumeReport>) -> Vec<VolumeReport> {
-    let directories: Vec<String> = reports.iter().map(|report| report.path.clone()).collect();
+    // A share may hang.
+    let path =
+        |report: &VolumeReport| if report.is_foreign { String::new() } else { report.path.clone() };
+    let directories: Vec<String> = reports.iter().map(path).collect();
     let has_directories = directories.iter().any(|directory| !directory.is_empty());
     match MeasureDirectories(directories).run_with_rights(has_directories).await {
         Ok(sizes) => {
             for (report, measurement) in reports.iter_mut().zip(sizes) {
-                report.size_bytes = measurement.size_bytes;
+                let DataSize { bytes, is_lower_bound } = measurement.size;
+                report.size_bytes = if is_lower_bound { None } else { Some(bytes) };
                 report.is_empty |= measurement.is_empty;
             }
         }
@@ -517,44 +613,12 @@ async fn engine_volumes(
     Ok((id, listed.and_then(|listed| listed.volumes).unwrap_or_default()))
 }
 
-/// The fields of a [`VolumeReport`] that need access to the files.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct VolumeMeasurement {
-    size_bytes: Option<u64>,
-    is_empty: bool,
-}
-
-fn measure(directory: &Path) -> VolumeMeasurement {
-    let size_bytes = size(directory);
-    // Links, empty files and files that are stored in their inodes have no size, but they are data.
-    let mut entries = walkdir::WalkDir::new(directory).into_iter();
-    let is_empty = size_bytes == Some(0)
-        && entries.all(|entry| entry.is_ok_and(|entry| entry.file_type().is_dir()));
-    VolumeMeasurement { size_bytes, is_empty }
-}
-
-/// Returns the total size in bytes of the files in a directory, without holes and with hard links
-/// counted once. Returns `None` if the files cannot be read, or are too many to count.
-fn size(directory: &Path) -> Option<u64> {
-    let mut size = 0;
-    let mut inodes = BTreeSet::new();
-    for (count, entry) in walkdir::WalkDir::new(directory).into_iter().enumerate() {
-        let metadata = entry.ok()?.metadata().ok()?;
-        if metadata.is_file() && (metadata.nlink() == 1 || inodes.insert(metadata.ino())) {
-            size += size_without_holes(metadata.len(), metadata.blocks());
-        }
-        if count > FILES_MAX {
-            return None;
-        }
-    }
-    Some(size)
-}
-
 /// Checks that `name` is a valid volume name. The rules are the same as Docker's.
 pub(super) fn check_name(name: &str) -> Result<(), AgentError> {
     let is_valid = (1..=NAME_LENGTH_MAX).contains(&name.len())
         && name.as_bytes()[0].is_ascii_alphanumeric()
         && is_plain_name(name);
+    let is_valid = is_valid || is_valid_host_directory(name);
     let reason = "a volume's name may contain only letters, digits, '_', '.' and '-', and must begin with \
         a letter or digit";
     if is_valid { Ok(()) } else { Err(AgentError::Invalid(reason.to_owned())) }
@@ -585,22 +649,9 @@ impl FileJob for ExchangePaths {
     }
 }
 
-/// A job that measures the size of each directory, and returns the results in the same order.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct MeasureDirectories(Vec<String>);
-
-impl FileJob for MeasureDirectories {
-    const NAME: &'static str = "measure-directories";
-    type Output = Vec<VolumeMeasurement>;
-
-    fn perform(self) -> anyhow::Result<Self::Output> {
-        Ok(self.0.iter().map(|directory| measure(Path::new(directory))).collect())
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::fs::File;
+    use std::path::Path;
 
     use super::*;
     use crate::tasks::data_directories::mount_prevents_swap;
@@ -618,6 +669,7 @@ mod tests {
             guard: DataGuard::new(&home),
             me,
             apps: Arc::default(),
+            all_apps: Arc::default(),
             vault: Arc::new(Vault::new(Vec::new())),
         };
         for word in ["old", "new"] {
@@ -641,26 +693,5 @@ mod tests {
             assert!(!mount_prevents_swap(point.as_ref(), old, new), "{point}");
         }
         assert_eq!(obstructing_mount("/proc/self".as_ref(), "/".as_ref()), Some("/proc".into()));
-    }
-
-    #[test]
-    fn size_counts_the_bytes_of_all_files() {
-        let directory = tempfile::tempdir().unwrap();
-        fs::create_dir(directory.path().join("a")).unwrap();
-        fs::write(directory.path().join("a/b"), "four").unwrap();
-        fs::write(directory.path().join("c"), "five!").unwrap();
-        fs::hard_link(directory.path().join("c"), directory.path().join("link")).unwrap();
-        File::create(directory.path().join("hole")).unwrap().set_len(1 << 30).unwrap();
-        assert_eq!(size(directory.path()), Some(9));
-        assert_eq!(size(&directory.path().join("none")), None);
-    }
-
-    #[test]
-    fn volume_with_a_file_of_no_size_is_not_empty() {
-        let directory = tempfile::tempdir().unwrap();
-        assert!(measure(directory.path()).is_empty);
-
-        fs::write(directory.path().join("flag"), "").unwrap();
-        assert!(!measure(directory.path()).is_empty);
     }
 }

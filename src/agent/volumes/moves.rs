@@ -12,6 +12,7 @@ use std::time::Duration;
 use raptor_api::snapshots::VolumeMoveResult;
 use raptor_api::{AgentError, VolumeDriver, WriteRequest};
 use raptor_model::manifest::{is_within, path_in_app_directory};
+use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::{OmissionReason, RepositoryId, Snapshot};
 use raptor_model::time::millis;
 use raptor_model::volume_history::DataOrigin;
@@ -212,7 +213,8 @@ impl MoveInProgress<'_> {
                 OmissionReason::NotCreated | OmissionReason::TooLarge => continue,
                 OmissionReason::Missing => {
                     format!(
-                        "the volume {name} is missing; run `raptor volume recover {name}` to restore it"
+                        "the volume {name} is missing; run `raptor volume recover {}` to restore it",
+                        quote_for_hint(&name)
                     )
                 }
                 OmissionReason::Unreadable => {
@@ -260,8 +262,11 @@ impl MoveInProgress<'_> {
         let sent = self.volumes.iter().filter(is_sent);
         // The target drops every path of a project directory that the request does not name.
         let keys_of = |volume: &AppVolume| -> BTreeSet<DataKey> {
-            let moving =
-                self.plan.keys.iter().filter(|key| data_name(&volume.app, key) == volume.name);
+            let moving = self
+                .plan
+                .keys
+                .iter()
+                .filter(|key| data_name(&volume.app, &self.record, key) == volume.name);
             moving.chain(&volume.ownership_keys).cloned().collect()
         };
         let restore = |volume: &AppVolume| VolumeRestore {
@@ -360,7 +365,7 @@ impl MoveInProgress<'_> {
         let sent = self.parent.as_ref().map_or_default(|snapshot| snapshot.volumes.clone());
         let history = HistoryChangeBuilder { app, record: &record };
         let changes = plan.keys.iter().map(|key| {
-            let name = data_name(app, key);
+            let name = data_name(app, &record, key);
             let parent = history.current_generation_id(key);
             let origin = if self.moved.restored.shared.contains(&name) {
                 DataOrigin::SameVolume { parent }
@@ -431,7 +436,8 @@ impl MoveInProgress<'_> {
         let own = OwnVolumes::of(agent);
         for volume in &copied {
             let is_saved = round.age.is_some() && !round.left_out.contains_key(&volume.name);
-            if !is_saved {
+            // An original host directory belongs to the user.
+            if !is_saved || volume.is_original {
                 continue;
             }
 

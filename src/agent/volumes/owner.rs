@@ -7,16 +7,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::time::Duration;
 
+use raptor_api::error::format_error_chain;
 use raptor_api::snapshots::{SessionOutcome, SnapshotReceipt, TakeSnapshot};
 use raptor_api::{AgentError, VolumeDriver};
+use raptor_model::host_directory::is_host_directory;
 use raptor_model::snapshot::{
-    AUTO_COPY_SIZE_MAX, DataName, OmissionReason, OwnerReplicationReport, RepositoryId, Snapshot,
-    SnapshotKind,
+    DataName, OmissionReason, OwnerReplicationReport, RepositoryId, Snapshot, SnapshotKind,
 };
 use raptor_model::timeouts::WRITE_ARRIVAL_TIMEOUT;
-use raptor_model::{AppName, AppRecord, NodeId, Timestamp};
+use raptor_model::{AppName, AppRecord, AppRecords, NodeId, Timestamp};
 use raptor_planner::services::replication::{
-    VolumeGroup, copy_policy, current_epoch, destinations_for_workers, kept_volume_groups,
+    VolumeGroup, current_epoch, destinations_for_workers, first_copy_size_max, kept_volume_groups,
     volume_group,
 };
 use raptor_planner::services::volumes::{AppVolume, restore_marker_name};
@@ -29,6 +30,8 @@ use tokio::time::{Instant, timeout};
 
 use crate::cluster::view::ClusterView;
 use crate::host::copier::TakeSnapshotJob;
+use crate::tasks::data_guard::DataError;
+use crate::tasks::host_directories::{Baseline, Original};
 use crate::tasks::project_directory::has_lost_path;
 use crate::volumes::VolumeContext;
 use crate::volumes::guard::check_no_writers;
@@ -103,10 +106,60 @@ impl<'a> SnapshotPlan<'a> {
     /// Returns the size in bytes above which `volume` is left out of the snapshot. Returns `None`,
     /// for no limit, if a user or the volume's settings have asked for the copy explicitly.
     fn size_max(&self, volume: &AppVolume) -> Option<u64> {
-        let is_asked = !self.kind.is_of_live_data()
-            || self.required == Some(volume.name.as_str())
-            || copy_policy(self.record, volume).copies.is_some();
-        if is_asked { None } else { Some(AUTO_COPY_SIZE_MAX) }
+        let is_asked = !self.kind.is_of_live_data() || self.required == Some(volume.name.as_str());
+        if is_asked { None } else { first_copy_size_max(self.record, volume) }
+    }
+
+    /// Returns the files of an original host directory, or the reason why it is not copied.
+    ///
+    /// A directory that has lost a mount or all of its files is not copied, because the loss would
+    /// replace the good copy.
+    async fn original_source(
+        &self,
+        own: &OwnVolumes,
+        volume: &AppVolume,
+    ) -> Result<SourceVolume, OmissionReason> {
+        let name = &volume.name;
+        let failed =
+            |error: DataError| OmissionReason::Failed { cause: format_error_chain(&error) };
+        let inspected = own.guard.inspect_original(name, self.app, self.record).await;
+        let (original, baseline) = inspected.map_err(failed)?;
+
+        let is_live = self.kind.is_of_live_data();
+        // A restore has nothing to save of a lost directory. A fork waits for it to come back.
+        let is_replaced = self.kind == SnapshotKind::BeforeRestore;
+        let found = match original {
+            Original::Found(found) if found.is_emptied(&baseline) && !is_replaced => {
+                return Err(OmissionReason::Missing);
+            }
+            Original::Found(found) if is_live || found.state.has_files => found,
+            Original::Missing if !is_replaced && baseline != Baseline::default() => {
+                return Err(OmissionReason::Missing);
+            }
+            Original::Missing
+                if is_live && own.guard.is_lost(name, self.app, self.record, None).await =>
+            {
+                return Err(OmissionReason::Missing);
+            }
+            Original::Found(_) | Original::Missing => return Err(OmissionReason::NotCreated),
+            Original::Unmounted(_) => return Err(OmissionReason::Missing),
+            Original::Unreadable => return Err(OmissionReason::Unreadable),
+            Original::Foreign => {
+                let cause = "it is not on a disk of its member, which the next deploy records";
+                return Err(OmissionReason::Failed { cause: cause.to_owned() });
+            }
+        };
+
+        if is_live {
+            if own.directory.join(restore_marker_name(name)).exists() {
+                return Err(OmissionReason::Missing);
+            }
+            let recorded = own.guard.record_baseline(name, self.app, self.record, &found.state);
+            recorded.await.map_err(failed)?;
+        }
+        let size_max = self.size_max(volume);
+        let source = SourceVolume::new(name, found.directory);
+        Ok(SourceVolume { size_max, host: Some(found.source), ..source })
     }
 
     /// Returns the volumes that can be copied, and the reason why each other volume cannot, keyed
@@ -121,6 +174,14 @@ impl<'a> SnapshotPlan<'a> {
         for volume in self.volumes {
             let driver = VolumeDriver::of(volume);
             let name = &volume.name;
+            if volume.is_original {
+                match self.original_source(&own, volume).await {
+                    Ok(source) => sources.push(source),
+                    Err(reason) => drop(left_out.insert(name.clone(), reason)),
+                }
+                continue;
+            }
+
             let (directory, identity) = match own.locate_files(driver, name).await? {
                 Some(VolumeLocation::Directory(directory, identity)) => {
                     (Some(directory), Some(identity))
@@ -146,7 +207,7 @@ impl<'a> SnapshotPlan<'a> {
                 }
                 Some(directory) => {
                     let size_max = self.size_max(volume);
-                    sources.push(SourceVolume { name: name.clone(), directory, size_max });
+                    sources.push(SourceVolume { size_max, ..SourceVolume::new(name, directory) });
                     continue;
                 }
             };
@@ -180,13 +241,30 @@ impl<'a> SnapshotPlan<'a> {
         Ok(())
     }
 
-    /// Fails if a path that services write in a project volume has disappeared since
-    /// [`Self::partition_copyable_volumes`], because the new snapshot may lack that path.
-    async fn check_paths_remain(&self, sources: &[SourceVolume]) -> Result<(), AgentError> {
+    /// Fails if a host directory, or a path that services write in a project volume, has disappeared
+    /// since [`Self::partition_copyable_volumes`], because the new snapshot may lack its files.
+    async fn check_paths_remain(
+        &self,
+        agent: &VolumeContext,
+        sources: &[SourceVolume],
+    ) -> Result<(), AgentError> {
+        if !self.kind.is_of_live_data() {
+            return Ok(());
+        }
+
+        let own = OwnVolumes::of(agent);
         for SourceVolume { name, directory, .. } in sources {
             let volume = self.volumes.iter().find(|volume| volume.name == *name);
-            if self.kind.is_of_live_data() && has_lost_path(directory.clone(), volume).await {
-                let reason = OmissionReason::PathMissing;
+            let reason = match volume {
+                Some(volume) if volume.is_original => {
+                    self.original_source(&own, volume).await.err()
+                }
+                _ if has_lost_path(directory.clone(), volume).await => {
+                    Some(OmissionReason::PathMissing)
+                }
+                _ => None,
+            };
+            if let Some(reason) = reason {
                 return Err(AgentError::Conflict(format!(
                     "cannot take a snapshot of {name}: {reason}"
                 )));
@@ -226,7 +304,7 @@ impl<'a> SnapshotPlan<'a> {
         agent: &VolumeContext,
         holder: NodeId,
     ) -> Result<SnapshotOutcome, AgentError> {
-        let (sources, mut left_out) = self.partition_copyable_volumes(agent).await?;
+        let (mut sources, mut left_out) = self.partition_copyable_volumes(agent).await?;
         if sources.is_empty() {
             return Ok(SnapshotOutcome { left_out, ..SnapshotOutcome::default() });
         }
@@ -238,6 +316,12 @@ impl<'a> SnapshotPlan<'a> {
         let mut session = Session::open(agent, holder, &repository, true).await?;
         let consistency = self.consistency(agent, &sources).await;
         let latest = session.repository.latest.clone();
+        // Only the first copy of a volume has a size limit.
+        for source in &mut sources {
+            if latest.as_ref().is_some_and(|latest| latest.volumes.contains_key(&source.name)) {
+                source.size_max = None;
+            }
+        }
         let is_same = |snapshot: &&Snapshot| {
             self.kind == SnapshotKind::Scheduled
                 && self.describe(agent, (*snapshot).clone()) == **snapshot
@@ -278,7 +362,7 @@ impl<'a> SnapshotPlan<'a> {
             .await?;
         // Only closing the session adds the snapshot, so a failed command leaves none behind.
         self.check_required(&omitted)?;
-        self.check_paths_remain(&session.sources).await?;
+        self.check_paths_remain(agent, &session.sources).await?;
 
         let absent =
             omitted.values().filter(|reason| !matches!(reason, OmissionReason::Incomplete { .. }));
@@ -398,6 +482,9 @@ pub(super) fn standbys(agent: &VolumeContext, record: &AppRecord) -> Vec<NodeId>
 /// Returns whether the kept volume `name` is a Docker volume. A directory may have the same name, so
 /// the notes of the tasks that have used the volume decide.
 fn is_kept_in_docker(agent: &VolumeContext, name: &str) -> bool {
+    if is_host_directory(name) {
+        return false;
+    }
     let guard = &agent.data_guard;
     let was_used = |driver| !guard.note_files(&guard.volume_key(driver, name)).is_empty();
     !agent.home.volumes_directory().join(name).exists()
@@ -432,6 +519,19 @@ pub(crate) async fn take_requested_snapshot(
             record.is_some_and(|record| own_kept_volumes(agent, app, record, kept).is_some())
         };
         let _ = timeout(WRITE_ARRIVAL_TIMEOUT, agent.cluster.view().wait_for(is_known)).await;
+    }
+
+    if let Some(name) = required.as_deref().filter(|name| is_host_directory(name)) {
+        // The user may just have allowed the first copy.
+        let is_copied = |apps: &AppRecords| {
+            let group =
+                apps.get(app).and_then(|record| volume_group(app, record, agent.cluster.me()));
+            group.is_some_and(|group| group.volumes.iter().any(|volume| volume.name == name))
+        };
+        if kept.is_empty() {
+            let _ =
+                timeout(WRITE_ARRIVAL_TIMEOUT, agent.cluster.view().wait_for_apps(is_copied)).await;
+        }
     }
 
     let _app_lock = agent.copies.work.lock(app).await;
@@ -500,6 +600,8 @@ pub(crate) async fn take_requested_snapshot(
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::snapshot::AUTO_COPY_SIZE_MAX;
+
     use super::*;
 
     #[test]
@@ -511,6 +613,7 @@ mod tests {
             name: name.to_owned(),
             is_docker_volume: false,
             is_external: false,
+            is_original: false,
             node: None,
             ownership_keys: BTreeSet::new(),
         };

@@ -5,6 +5,7 @@
 //! at any point, a volume has either its old data or the new. If only some paths of a project
 //! directory are replaced, they are exchanged one by one.
 
+pub(crate) mod original;
 pub(crate) mod staging;
 pub(crate) mod stopping;
 
@@ -12,8 +13,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use raptor_api::snapshots::{SessionOutcome, VolumeRestoreResult};
 use raptor_api::{AgentError, VolumeDriver, WriteRequest};
+use raptor_model::host_directory::storage_name;
 use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::{
     BEFORE_RESTORE_PREFIX, DataName, OmissionReason, REPLACED_FILES_PREFIX, SnapshotKind,
@@ -21,6 +24,7 @@ use raptor_model::snapshot::{
 use raptor_model::{AppName, DataKey, EventKind, Name, TaskId};
 use raptor_planner::services::deploy::change_to_record_leftover_data;
 use raptor_planner::services::forks::volumes_needing_fork;
+use raptor_planner::services::host_directories::{had_original, is_original};
 use raptor_planner::services::replication::ancestor_content_hashes;
 use raptor_planner::services::restore::{RestoreMode, RestoreSnapshots, VolumeRestore};
 use raptor_planner::services::volumes::{AppVolume, app_data_locations, occupying_app};
@@ -28,13 +32,14 @@ use raptor_snapshots::{PrivilegePolicy, SourceVolume, is_disk_nearly_full};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use crate::host::copier::UnpackVolumeJob;
 use crate::host::disk_space::MeasureSpace;
 use crate::process::file_job::FileJob as _;
 use crate::scheduler::membership::ClusterMember;
 use crate::tasks::data_directories::FindObstructingMount;
+use crate::tasks::host_directories::Original;
 use crate::volumes::copier::CopyJob as _;
 use crate::volumes::forks::{check_complete, fork_name};
 use crate::volumes::guard::check_no_writers;
@@ -44,8 +49,9 @@ use crate::volumes::offsite::download::BackedUpRepository;
 use crate::volumes::owner::{SnapshotPlan, host_id, standbys};
 use crate::volumes::project_restore::{join_parts, select_paths, with_distinct_names};
 use crate::volumes::rejection::check_accepts_data;
+use crate::volumes::restore::original::{UnpackedOriginal, replaces_original};
 use crate::volumes::restore::staging::{
-    StagedSnapshots, expire, remove_staged, stage, staged_list_path, staging_volume_name,
+    StagedVolumes, is_move_staged, keep_for_move, staging_volume_name,
 };
 use crate::volumes::restore::stopping::tasks_using_volumes;
 use crate::volumes::session::Session;
@@ -56,7 +62,7 @@ use crate::volumes::{VolumeContext, kept, unavailable};
 /// this move's source.
 const HANDOVER_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-fn driver(volume: &VolumeRestore) -> VolumeDriver {
+pub(super) fn driver(volume: &VolumeRestore) -> VolumeDriver {
     if volume.is_container { VolumeDriver::Docker } else { VolumeDriver::Directory }
 }
 
@@ -72,30 +78,29 @@ pub(crate) async fn restore(
     TaskId::new(app, &"a".into(), 1, 1)
         .map_err(|_| AgentError::Invalid(format!("{app:?} is not an app")))?;
 
-    let ends_move =
-        request.mode == RestoreMode::BecomeOwner && lock(&copies.staged).contains_key(app);
+    let ends_move = request.mode == RestoreMode::BecomeOwner && is_move_staged(agent, app);
     let limit = if ends_move { HANDOVER_LOCK_TIMEOUT } else { Duration::MAX };
     let _app_lock = timeout(limit, copies.lock_app(app)).await.map_err(|_| {
         AgentError::Unavailable(format!("it is busy with another move or snapshot of {app}"))
     })?;
 
     let own = OwnVolumes::of(agent);
-    let earlier = lock(&copies.staged).remove(app);
-    let restored = restore_with(agent, &own, request, earlier).await;
-    if !lock(&copies.staged).contains_key(app) {
-        remove_staged(&own, &staged_list_path(agent, app)).await;
-    }
+    let continues_move = lock(&copies.staged_moves).remove(app).is_some();
+    let mut staged = StagedVolumes::read(agent, &own, app).await;
+    let restored = restore_with(agent, &own, &mut staged, request, continues_move).await;
+    staged.remove_unneeded().await;
     copies.restored.send_replace(app.clone());
     restored
 }
 
-/// Performs a restore under the app's lock. `earlier` is what the previous request of the same move
-/// has unpacked.
+/// Performs a restore under the app's lock. `continues_move` says that an earlier request of the
+/// same move has staged volumes.
 async fn restore_with(
     agent: &VolumeContext,
     own: &OwnVolumes,
+    staged: &mut StagedVolumes<'_>,
     request: &RestoreSnapshots,
-    earlier: Option<StagedSnapshots>,
+    continues_move: bool,
 ) -> Result<VolumeRestoreResult, AgentError> {
     check_accepts_data(agent)?;
     check_request(agent, own, request).await?;
@@ -106,15 +111,21 @@ async fn restore_with(
         request.volumes.iter().filter(|volume| !shared.contains(&volume.name)).cloned().collect();
     let request =
         &RestoreSnapshots { volumes, app: app.clone(), from: request.from.clone(), ..*request };
-    let earlier = earlier.filter(|earlier| {
-        earlier.volumes.len() == request.volumes.len()
-            && request.volumes.iter().all(|volume| earlier.snapshot_of(volume).is_some())
-    });
 
     let mut restored = VolumeRestoreResult { shared, ..VolumeRestoreResult::default() };
+    if request.mode == RestoreMode::Stage && !continues_move {
+        remove_unused(agent, own, request, &mut restored).await?;
+    }
     let unpacked = with_distinct_names(request);
-    if let Err(error) = stage(agent, own, &unpacked, earlier.as_ref(), &mut restored).await {
-        return Err(explain_full_disk(own, request, error).await);
+    for volume in &unpacked.volumes {
+        if replaces_original(own, request, volume) {
+            original::check_replaceable(own, request, volume).await?;
+            continue;
+        }
+        match staged.unpack(request, volume, false).await {
+            Ok(warnings) => restored.warnings.extend(warnings),
+            Err(error) => return Err(explain_full_disk(own, request, error).await),
+        }
     }
 
     if request.mode != RestoreMode::Stage {
@@ -124,14 +135,12 @@ async fn restore_with(
         // own.
         check_accepts_data(agent)?;
     } else if !request.volumes.is_empty() {
-        let staged = StagedSnapshots { volumes: request.volumes.clone(), at: Instant::now() };
-        lock(&agent.copies.staged).insert(app.clone(), staged);
-        spawn(expire(agent.clone(), app.clone()));
+        spawn(keep_for_move(agent, app));
     }
     Ok(restored)
 }
 
-/// Adds advice on freeing space to an `error` of [`stage`] if the disk of a volume is nearly full.
+/// Adds advice on freeing space to an `error` of unpacking if the disk of a volume is nearly full.
 /// Call this before the staged files are removed.
 ///
 /// A full disk can make any step fail, so this measures the disk instead of inspecting the error.
@@ -259,61 +268,79 @@ async fn is_name_taken(own: &OwnVolumes, volume: &VolumeRestore) -> Result<bool,
     Ok(matches!(own.locate_files(other, &volume.name).await, Ok(Some(_))))
 }
 
-/// Returns the names of the Docker volumes that need no restore, because their snapshot was taken
-/// on this host. Members on one host share a Docker engine, and the engine's volume is newer than
-/// any copy.
-async fn shared_volumes(
+/// Returns the names of the Docker volumes and host directories that need no restore, because their
+/// snapshot was taken on this host. Members on one host share a Docker engine and their files, which
+/// are newer than any copy.
+pub(super) async fn shared_volumes(
     agent: &VolumeContext,
     own: &OwnVolumes,
     request: &RestoreSnapshots,
 ) -> Result<BTreeSet<String>, AgentError> {
     let mut shared = BTreeSet::new();
-    for volume in
-        request.volumes.iter().filter(|volume| volume.is_container && volume.computer.is_some())
-    {
-        let name = volume.name.clone();
-        if matches!(request.mode, RestoreMode::BecomeOwner | RestoreMode::Stage)
-            && volume.computer == host_id()
-            && let Some(VolumeLocation::Directory(directory, _)) =
-                own.locate_files(VolumeDriver::Docker, &name).await?
-        {
-            if request.mode == RestoreMode::BecomeOwner {
-                let source = SourceVolume { name: name.clone(), directory, size_max: None };
-                check_no_writers(agent, &[source]).await?;
-                own.create(VolumeDriver::Docker, &name).await?;
+    if !matches!(request.mode, RestoreMode::BecomeOwner | RestoreMode::Stage) {
+        return Ok(shared);
+    }
+
+    let is_from_here =
+        |volume: &&VolumeRestore| volume.computer.is_some() && volume.computer == host_id();
+    for volume in request.volumes.iter().filter(is_from_here) {
+        let Some(source) = find_shared_files(own, &request.app, volume).await? else { continue };
+        if request.mode == RestoreMode::BecomeOwner {
+            check_no_writers(agent, &[source]).await?;
+            if volume.is_container {
+                own.create(VolumeDriver::Docker, &volume.name).await?;
             }
-            shared.insert(name);
         }
+        shared.insert(volume.name.clone());
     }
     Ok(shared)
 }
 
-/// Unpacks the snapshot for `volume` into its staged volume, and returns warnings. `base` is the id
-/// of the snapshot that the staged volume already contains, or `None` to start from an empty
-/// volume.
-async fn unpack(
-    agent: &VolumeContext,
+/// Returns the files of `volume` that any member on this host would use, if there are any.
+async fn find_shared_files(
     own: &OwnVolumes,
+    app: &AppName,
+    volume: &VolumeRestore,
+) -> Result<Option<SourceVolume>, AgentError> {
+    let name = &volume.name;
+    if volume.is_container {
+        return Ok(match own.locate_files(VolumeDriver::Docker, name).await? {
+            Some(VolumeLocation::Directory(directory, _)) => {
+                Some(SourceVolume::new(name, directory))
+            }
+            _ => None,
+        });
+    }
+
+    let Some(record) = own.apps.get(app).filter(|record| is_original(record, name)) else {
+        return Ok(None);
+    };
+    let inspected = own.guard.inspect_original(name, app, record).await;
+    Ok(match inspected.map_err(|error| unavailable(&error))? {
+        (Original::Found(found), _) if found.state.has_files => Some(SourceVolume {
+            host: Some(found.source),
+            ..SourceVolume::new(name, found.directory)
+        }),
+        _ => None,
+    })
+}
+
+/// The directory into which a snapshot is unpacked.
+struct Destination {
+    directory: PathBuf,
+    /// The id of the snapshot that the directory already contains, or `None` if it is empty.
+    base: Option<String>,
+    /// Whether the disk's reserve must stay free.
+    spares_reserve: bool,
+}
+
+/// Unpacks the snapshot for `volume`, and returns warnings.
+async fn unpack_into(
+    agent: &VolumeContext,
     request: &RestoreSnapshots,
     volume: &VolumeRestore,
-    mut base: Option<String>,
+    Destination { directory, base, spares_reserve }: Destination,
 ) -> Result<Vec<String>, AgentError> {
-    let driver = driver(volume);
-    let staged = staging_volume_name(volume);
-
-    // A task could have planted links in the staged volume, through which root would write.
-    if own.are_open_to_tasks(driver) {
-        base = None;
-    }
-    if base.is_none() {
-        if own.locate_files(driver, &staged).await?.is_some() {
-            own.remove(driver, &staged).await?;
-        }
-        own.create(driver, &staged).await?;
-    }
-    let directory = own.directory_of(driver, &staged).await?;
-    check_replaceable(own, volume, &directory).await?;
-
     let author = volume.repository.owner;
     let is_trusted = author == agent.cluster.me() || agent.peers.table().is_trusted_author(author);
     let job = |password: &str, new_ids: &BTreeMap<String, String>| UnpackVolumeJob {
@@ -324,6 +351,7 @@ async fn unpack(
         volume: volume.source.clone(),
         directory,
         privileges: if is_trusted { PrivilegePolicy::Keep } else { PrivilegePolicy::Drop },
+        spares_reserve,
     };
 
     if let Some(target) = &request.from {
@@ -395,7 +423,13 @@ async fn replace(
     drain_and_stop(agent, &uses).await?;
     let unsaved = save(agent, &own, request, &request.volumes, &BTreeSet::new(), restored).await?;
 
+    replace_originals(agent, &own, request, &unsaved, restored).await?;
+
     for (volume, selection) in request.volumes.iter().zip(selections) {
+        if replaces_original(&own, request, volume) {
+            continue;
+        }
+
         // A recovery leaves a volume alone that another app uses here.
         let is_shared = request.mode == RestoreMode::BecomeOwner && !uses_of(volume).is_empty();
         if !is_shared || volume.keys.iter().all(DataKey::is_project_path) {
@@ -426,6 +460,39 @@ async fn replace(
     Ok(())
 }
 
+/// Restores the original host directories in `request`, whose tasks have stopped. Nothing is replaced
+/// until all of them are unpacked. `unsaved` is the result of [`save`].
+async fn replace_originals(
+    agent: &VolumeContext,
+    own: &OwnVolumes,
+    request: &RestoreSnapshots,
+    unsaved: &BTreeMap<String, String>,
+    restored: &mut VolumeRestoreResult,
+) -> Result<(), AgentError> {
+    let mut originals = Vec::new();
+    for volume in request.volumes.iter().filter(|volume| replaces_original(own, request, volume)) {
+        let unpacked = match unsaved.get(&volume.name) {
+            Some(reason) => Err(AgentError::Conflict(format!(
+                "nothing was replaced, because the current data of {} cannot be saved: {reason}",
+                volume.name
+            ))),
+            None => UnpackedOriginal::unpack(agent, request, volume, &mut restored.warnings).await,
+        };
+        match unpacked {
+            Ok(original) => originals.push(original),
+            Err(error) => {
+                join_all(originals.into_iter().map(UnpackedOriginal::discard)).await;
+                return Err(error);
+            }
+        }
+    }
+
+    for original in originals {
+        original.put_in_place(own).await?;
+    }
+    Ok(())
+}
+
 /// Keeps scaling rules from removing this member while it has the unused volume `name`.
 async fn record_kept_volume(
     agent: &VolumeContext,
@@ -449,7 +516,8 @@ async fn restage_permanently(
     own: &OwnVolumes,
     volume: &VolumeRestore,
 ) -> Result<String, AgentError> {
-    let name = format!("{:.96}.before-restore-{}", volume.name, wall_clock().format_compact());
+    let stem = storage_name(&volume.name);
+    let name = format!("{stem:.96}.before-restore-{}", wall_clock().format_compact());
     if own.locate_files(driver(volume), &name).await?.is_some() {
         return Err(AgentError::Conflict(format!("the volume {name} exists already; try again")));
     }
@@ -496,9 +564,13 @@ async fn save(
     let mut forked = Vec::new();
     let mut others = Vec::new();
     for volume in volumes {
-        if needing_fork.contains(&volume.name) {
+        let needs_fork = needing_fork.contains(&volume.name);
+        if needs_fork {
             forked.push(volume.clone());
-        } else {
+        }
+        // The fork of an original host directory does not include an older stored copy.
+        let record = own.apps.get(app);
+        if !needs_fork || record.is_some_and(|record| had_original(record, &volume.name, own.me)) {
             others.push(volume.clone());
         }
     }
@@ -552,6 +624,7 @@ async fn take_snapshot(
     let checked_name =
         DataName::try_from(name.clone()).map_err(|error| AgentError::Bug(error.to_string()))?;
 
+    let record = agent.cluster.apps_with_removed().get(app).cloned().unwrap_or_default();
     let volume = |volume: &VolumeRestore| AppVolume {
         app: app.to_owned(),
         services: Vec::new(),
@@ -559,10 +632,13 @@ async fn take_snapshot(
         name: volume.name.clone(),
         is_docker_volume: volume.is_container,
         is_external: false,
+        is_original: match kind {
+            SnapshotKind::Fork => had_original(&record, &volume.name, own.me),
+            _ => replaces_original(own, request, volume),
+        },
         node: Some(own.me),
         ownership_keys: BTreeSet::new(),
     };
-    let record = agent.cluster.apps_with_removed().get(app).cloned().unwrap_or_default();
     let volumes: Vec<_> = volumes.iter().map(volume).collect();
     let plan = SnapshotPlan {
         kind,
@@ -577,8 +653,10 @@ async fn take_snapshot(
         ))
     };
     let (sources, left_out) = plan.partition_copyable_volumes(agent).await?;
-    if left_out.values().any(|reason| *reason != OmissionReason::NotCreated) {
-        return Err(unsaved("only root can read Docker's volumes"));
+    if let Some((name, reason)) =
+        left_out.iter().find(|(_, reason)| **reason != OmissionReason::NotCreated)
+    {
+        return Err(unsaved(&format!("{name}: {reason}")));
     }
 
     let mut holders = standbys(agent, &record);

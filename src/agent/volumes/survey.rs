@@ -11,13 +11,15 @@ use raptor_api::request::SurveyMember;
 use raptor_api::{AgentError, VolumeDriver};
 use raptor_machines::program;
 use raptor_machines::program::ProgramOutput;
+use raptor_model::host_directory::is_system_path;
 use raptor_model::manifest::path_in_app_directory;
-use raptor_model::{ClusterId, Member, Status, Takeover};
+use raptor_model::{AppName, ClusterId, Member, Status, Takeover};
 use raptor_planner::services::survey::{
     ComposeProject, DataKind, EngineState, FoundContents, HostFirewall, Inventory, MemberInventory,
     PortBinding, Survey,
 };
 use raptor_planner::services::volumes::project_volume_name;
+use raptor_snapshots::space_for_uploads;
 use raptor_sys::docker::{DockerClient, DockerError, Engine, percent_encode};
 use raptor_sys::error::SystemError;
 use raptor_sys::files::file_id;
@@ -26,12 +28,16 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use crate::host::Host;
+use crate::process::file_job::FileJob as _;
 use crate::tasks::data_guard::{DataGuard, directory_identity, docker_volume_identity};
 use crate::tasks::foreign_containers::{self, ForeignContainer, PROJECT_LABEL};
+use crate::tasks::host_directories::FindForeignPaths;
 use crate::tasks::known_task::architecture;
 use crate::tasks::project_directory::{written_directories, written_paths};
 use crate::tasks::takeover::read_saved_takeovers;
 use crate::volumes::VolumeContext;
+use crate::volumes::local::OwnVolumes;
+use crate::volumes::measure::MeasureDirectories;
 
 /// How long a member may take to respond if the deploy depends on the survey.
 const NEEDED_TIMEOUT: Duration = Duration::from_secs(15);
@@ -141,6 +147,7 @@ pub(crate) async fn take_inventory(
         }
     }
 
+    let mut locations = locate_paths(&agent.home.volumes_directory(), &survey.app, &survey.data);
     if survey.asks_engines {
         let cluster = agent.cluster.id();
         let earlier = note.filter(|note| note.was_accepted).map(|note| note.takeover);
@@ -148,7 +155,10 @@ pub(crate) async fn take_inventory(
             survey_engine(&*agent.host, &survey, cluster, earlier.as_ref(), guard, &mut inventory);
         let response = timeout(STEP_TIMEOUT, request).await;
         inventory.engine = match response {
-            Ok(Ok(())) => EngineState::Answered,
+            Ok(Ok(mount_points)) => {
+                locations.extend(mount_points);
+                EngineState::Answered
+            }
             Ok(Err(EngineSurveyError::Docker(DockerError::System(
                 SystemError::ProgramMissing { .. },
             )))) => EngineState::NotInstalled,
@@ -163,7 +173,54 @@ pub(crate) async fn take_inventory(
     if !inventory.projects.is_empty() {
         inventory.firewall = read_firewall().await;
     }
+    inventory.foreign_paths = find_foreign_paths(&survey, &inventory).await;
+    if !survey.measured.is_empty() {
+        locations.retain(|key, _| {
+            survey.measured.contains(key)
+                && inventory.found.contains_key(key)
+                && !inventory.foreign_paths.contains(key)
+        });
+        measure(&agent, locations, &mut inventory).await;
+    }
     Ok(inventory)
+}
+
+/// Returns the host paths in `inventory` that hold no data of this member.
+async fn find_foreign_paths(survey: &Survey, inventory: &Inventory) -> BTreeSet<String> {
+    let paths = survey.data.iter().filter(|(path, kind)| {
+        **kind == DataKind::HostPath && inventory.found.contains_key(*path) && !is_system_path(path)
+    });
+    let paths: BTreeSet<String> = paths.map(|(path, _)| path.clone()).collect();
+    if paths.is_empty() {
+        return paths;
+    }
+    // A path that is wrongly taken for data is reported by its first snapshot.
+    FindForeignPaths(paths).run().await.unwrap_or_default()
+}
+
+/// Adds the sizes of the data at `locations`, and the member's free space, to `inventory`.
+async fn measure(
+    agent: &VolumeContext,
+    locations: BTreeMap<String, String>,
+    inventory: &mut Inventory,
+) {
+    let own = OwnVolumes::of(agent);
+    let has_docker = inventory.engine == EngineState::Answered;
+    let driver = if has_docker { VolumeDriver::Docker } else { VolumeDriver::Directory };
+    inventory.volume_space = own.space_for_copies(driver).await;
+    inventory.snapshot_space =
+        space_for_uploads(&agent.home.snapshots_directory()).map(|space| space.free_bytes);
+    if locations.is_empty() {
+        return;
+    }
+
+    match MeasureDirectories(locations.values().cloned().collect()).run().await {
+        Ok(measurements) => {
+            let sizes = measurements.into_iter().map(|measurement| measurement.size);
+            inventory.sizes = locations.into_keys().zip(sizes).collect();
+        }
+        Err(error) => tracing::warn!(%error, "the size of an app's data is unknown"),
+    }
 }
 
 async fn read_firewall() -> HostFirewall {
@@ -195,13 +252,25 @@ async fn find_paths(
     let project = volumes.join(project_volume_name(&survey.app));
     let mut data = survey.data.clone();
     if survey.is_needed {
-        let written = written_paths(project.clone()).await;
+        let written = written_paths(project).await;
         let written = written.map_err(|error| AgentError::Unavailable(error.to_string()))?;
         data.extend(written.into_iter().map(|path| (path, DataKind::ProjectPath)));
     }
 
+    let paths = locate_paths(volumes, &survey.app, &data);
+    let found = host.inspect_paths(paths.values().cloned().collect()).await?;
+    Ok(paths.into_iter().filter_map(|(key, path)| Some((key, *found.get(&path)?))).collect())
+}
+
+/// Returns where each entry of `data` would be on this member, except for Docker volumes.
+fn locate_paths(
+    volumes: &Path,
+    app: &AppName,
+    data: &BTreeMap<String, DataKind>,
+) -> BTreeMap<String, String> {
+    let project = volumes.join(project_volume_name(app));
     let mut paths = BTreeMap::new();
-    for (key, kind) in &data {
+    for (key, kind) in data {
         let path = match kind {
             DataKind::DockerVolume => continue,
             DataKind::HostPath => PathBuf::from(key),
@@ -210,9 +279,7 @@ async fn find_paths(
         };
         paths.insert(key.clone(), path.display().to_string());
     }
-
-    let found = host.inspect_paths(paths.values().cloned().collect()).await?;
-    Ok(paths.into_iter().filter_map(|(key, path)| Some((key, *found.get(&path)?))).collect())
+    paths
 }
 
 /// Implements [`Host::inspect_paths`] for the real machine.
@@ -257,7 +324,8 @@ async fn run_for_each_path(
 }
 
 /// Adds the Docker volumes in `survey` to `inventory`, together with the containers and Compose
-/// projects that raptor has not created. `earlier` is the app's last completed takeover.
+/// projects that raptor has not created. `earlier` is the app's last completed takeover. Returns the
+/// directory of each volume.
 async fn survey_engine(
     host: &dyn Host,
     survey: &Survey,
@@ -265,7 +333,7 @@ async fn survey_engine(
     earlier: Option<&Takeover>,
     guard: &DataGuard,
     inventory: &mut Inventory,
-) -> Result<(), EngineSurveyError> {
+) -> Result<BTreeMap<String, String>, EngineSurveyError> {
     let client = DockerClient::new(host.docker_binary());
     let profile = async { client.engine().await?.fetch_profile().await };
     match profile.await {
@@ -277,12 +345,16 @@ async fn survey_engine(
     }
 
     let engine = client.engine().await?;
+    let mut mount_points = BTreeMap::new();
     for (name, kind) in &survey.data {
         if *kind == DataKind::DockerVolume
             && let Some(volume) =
                 engine.get::<Value>(&format!("/volumes/{}", percent_encode(name))).await?
         {
             inventory.found.insert(name.clone(), FoundContents::Data);
+            if let Some(directory) = volume["Mountpoint"].as_str() {
+                mount_points.insert(name.clone(), directory.to_owned());
+            }
             if volume["Labels"][PROJECT_LABEL].is_string() {
                 inventory.compose_volumes.insert(name.clone());
             }
@@ -300,7 +372,7 @@ async fn survey_engine(
         }
     }
     inventory.projects = find_projects(survey, engine, earlier, foreign).await?;
-    Ok(())
+    Ok(mount_points)
 }
 
 /// Returns the Compose projects that may be this app: those with the same name or project

@@ -10,6 +10,8 @@ use raptor_client::recovery::restore::{
     RestoreKind, RestoreOptions, RestoreOutcome, RestorePlan, Restored, plan_restore,
 };
 use raptor_machines::compute::LOCAL_DRIVER;
+use raptor_model::SshDestination;
+use raptor_model::display::printable;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome, PlanWithRisks};
@@ -18,9 +20,10 @@ use crate::cli::output::{Report, ReportText, print_report};
 
 /// Restore a cluster from a backup
 ///
-/// You need the backup and the cluster's recovery key. raptor creates one machine with the
-/// configuration and secrets from the backup, and the cluster's rules then create the other
-/// machines. Apps get their data back from the directory `volumes` beside the backup.
+/// You need the backup and the cluster's recovery key. With `--onto`, raptor installs the cluster on
+/// your own servers, and waits until the apps are ready. Otherwise it creates one machine, and the
+/// cluster's rules create the others. Apps get their data back from the directory `volumes` beside
+/// the backup.
 ///
 /// raptor first looks for machines of the old cluster, and stops if it finds any. The new cluster
 /// has its own ID, and never manages the machines of the old cluster.
@@ -35,6 +38,9 @@ use crate::cli::output::{Report, ReportText, print_report};
 #[command(after_long_help = "Examples:
   raptor restore /mnt/backups --key recovery.key            Restore the latest backup
   raptor restore /mnt/backups --key recovery.key --drill    Test it in a separate cluster
+
+  # Rebuild the cluster and its apps on two empty servers
+  raptor restore /mnt/backups --key recovery.key --onto root@203.0.113.20 root@203.0.113.21
 
   # Show what restoring one specific backup would do
   raptor restore /mnt/backups/default-20261121T180000.000Z.raptor --dry-run
@@ -59,8 +65,12 @@ pub struct RestoreArguments {
     #[arg(long, value_name = "FILE")]
     pub credentials_file: Option<PathBuf>,
 
-    /// Private SSH key for an `sftp://` target
-    #[arg(long, value_name = "FILE")]
+    /// Install the new cluster on these existing servers, given as `[USER@]HOST[:PORT]`
+    #[arg(long, value_name = "HOST", num_args = 1.., conflicts_with = "compute_type")]
+    pub onto: Vec<SshDestination>,
+
+    /// Private SSH key for the servers of `--onto`, and for an `sftp://` target
+    #[arg(short, long, value_name = "FILE")]
     pub identity: Option<PathBuf>,
 
     /// Restore the backup even if raptor cannot verify that a member of the cluster made it
@@ -70,7 +80,7 @@ pub struct RestoreArguments {
     /// Create a new cluster even if machines of the old cluster still exist.
     ///
     /// The new cluster lacks the changes made since the backup, and leaves the old machines
-    /// untouched. This flag never overwrites a cluster that is running.
+    /// untouched, unless `--onto` names them. This flag never overwrites a cluster that is running.
     #[arg(long)]
     pub force: bool,
 
@@ -80,9 +90,9 @@ pub struct RestoreArguments {
 
     /// Test the backup by restoring it into a separate cluster named `CLUSTER-drill`.
     ///
-    /// Rules, hooks and scheduled backups are turned off in that cluster, and no volumes are
-    /// recovered. All services and jobs are stopped, because they would run with their real
-    /// secrets.
+    /// Rules, hooks and scheduled backups are turned off in that cluster. Each volume is unpacked
+    /// into a directory and verified. All services and jobs are stopped, because they would run with
+    /// their real secrets.
     #[arg(long, conflicts_with = "force")]
     pub drill: bool,
 }
@@ -93,7 +103,7 @@ impl Report for RestorePlan {
             RestoreKind::WriteDocument => format!("write the document of {}", self.summary),
             RestoreKind::CreateCluster => format!("create {}", self.summary),
         });
-        for line in &self.differences {
+        for line in self.differences.iter().chain(&self.servers) {
             text.line(format!("  {line}"));
         }
     }
@@ -110,6 +120,9 @@ impl Report for Restored {
 
     fn remarks(&self, text: &mut ReportText) {
         self.apps.remarks(text);
+        for loss in &self.losses {
+            text.stderr_line(format!("warning: {}", printable(loss)));
+        }
         if let Some(next_steps) = &self.drill {
             text.note(next_steps);
         } else if self.members.iter().all(|member| member.compute_type == LOCAL_DRIVER) {
@@ -135,6 +148,7 @@ pub async fn run(
         key: arguments.key,
         compute_type: arguments.compute_type,
         credentials_file: arguments.credentials_file,
+        onto: arguments.onto,
         identity: arguments.identity,
         allow_unverified: arguments.allow_unverified,
         force: arguments.force,

@@ -1,6 +1,7 @@
 //! `raptor volume`: manages the persistent data of services, and its snapshots.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -9,15 +10,17 @@ use raptor_api::VolumeDriver;
 use raptor_client::connect::agent;
 use raptor_client::interrupt::Interrupt;
 use raptor_client::machines::protection::warn_of_unprotected_snapshots;
-use raptor_client::volumes::lifecycle::{VolumeChanged, create, forget_leftover_path, remove};
+use raptor_client::volumes::host_directories::use_host_directory;
+use raptor_client::volumes::lifecycle::{VolumeChanged, create, remove};
 use raptor_client::volumes::list::{VolumeRow, list};
 use raptor_client::volumes::restore_options::RestoreOptions;
 use raptor_client::volumes::{VolumePlan, history, offsite, recovery, snapshots};
+use raptor_model::Name;
 use raptor_model::display::{format_bytes, format_duration};
+use raptor_model::host_directory::is_host_directory;
 use raptor_model::lease::FailoverStatus;
 use raptor_model::snapshot::VolumeProtectionStatus;
-use raptor_model::{DataKey, Name};
-use raptor_planner::services::volumes::UnusedData;
+use raptor_planner::services::volumes::{UnusedData, is_staged_volume};
 use raptor_sys::clock::wall_clock;
 
 use crate::cli::global_options::GlobalOptions;
@@ -56,7 +59,8 @@ pub enum VolumeCommand {
   raptor volume history shop_db               List the snapshots on the members
   raptor volume history shop_db --from nas    List the snapshots in the backup target `nas`")]
     History {
-        /// Name of the volume
+        /// Name of the volume, or path of a host directory
+        #[arg(value_parser = parse_volume)]
         name: String,
 
         /// List the snapshots in this backup target from `backup.targets`, instead of those on the
@@ -68,11 +72,14 @@ pub enum VolumeCommand {
     ///
     /// The snapshot captures all volumes that the app has on the same member, at the same moment.
     /// raptor keeps it until you run `raptor volume forget`.
+    ///
+    /// If the volume's first copy needs consent, this command gives that consent.
     #[command(after_long_help = "Examples:
   raptor volume snapshot shop_db                  Take a snapshot with a generated name
   raptor volume snapshot shop_db before-import    Take a snapshot named `before-import`")]
     Snapshot {
-        /// Name of the volume
+        /// Name of the volume, or path of a host directory
+        #[arg(value_parser = parse_volume)]
         name: String,
 
         /// Name of the snapshot [default: `manual-TIME`]
@@ -94,11 +101,11 @@ pub enum VolumeCommand {
   raptor volume recover shop_db --node web-2    Recover on web-2
   raptor volume recover --from nas              Recover everything lost from a backup target")]
     Recover {
-        /// Name of the volume.
+        /// Name of the volume, or path of a host directory.
         ///
         /// With `--from`, omit the name to recover every volume whose member has left the cluster,
         /// together with project directories and locally built images.
-        #[arg(required_unless_present = "from")]
+        #[arg(required_unless_present = "from", value_parser = parse_volume)]
         name: Option<String>,
 
         /// Recover from this backup target in `backup.targets`, instead of from a copy on the
@@ -117,7 +124,8 @@ pub enum VolumeCommand {
     #[command(after_long_help = "Examples:
   raptor volume forget shop_db fork-web-1-20261229-143102")]
     Forget {
-        /// Name of the volume
+        /// Name of the volume, or path of a host directory
+        #[arg(value_parser = parse_volume)]
         name: String,
 
         /// Name or ID of the snapshot, from `raptor volume history`
@@ -130,7 +138,8 @@ pub enum VolumeCommand {
   raptor volume check shop_db             Verify all snapshots now
   raptor volume check shop_db --restic    Show how to read the snapshots with restic")]
     Check {
-        /// Name of the volume
+        /// Name of the volume, or path of a host directory
+        #[arg(value_parser = parse_volume)]
         name: String,
 
         /// Skip the check, and print the `restic` command that opens the snapshots
@@ -146,22 +155,26 @@ pub enum VolumeCommand {
     /// use the volume move there. If that member still has old files of the volume, the services
     /// use those files. raptor asks before it gives up the data on the old member. Without a
     /// terminal, pass `--allow-missing-data`.
+    ///
+    /// For a host directory, the files that the member has at that path become the app's data.
     #[command(after_long_help = "Examples:
   raptor volume create media                       Create a Docker volume
   raptor volume create media --driver directory    Create a volume for services run as processes
-  raptor volume create shop_db --node web-2        Replace a lost volume that has no copy")]
+  raptor volume create shop_db --node web-2        Replace a lost volume that has no copy
+  raptor volume create /srv/photos --node nas      Use that directory on nas from now on")]
     Create(CreateArguments),
     /// Delete a volume and its data
     ///
     /// The volume's snapshots are kept for 7 days.
     ///
-    /// If you name an absolute path that a removed app has left behind, raptor only stops tracking
-    /// the path. The files are not deleted, but rules are then allowed to remove their machine.
+    /// Of a host directory, raptor deletes only a copy in its own storage. Otherwise it only stops
+    /// tracking the path. The files stay, but rules are then allowed to remove their machine.
     #[command(after_long_help = "Examples:
   raptor volume rm shop_db                     Delete a volume
   raptor volume rm /srv/photos --node web-2    Stop tracking a host directory on web-2")]
     Rm {
-        /// Name of the volume, or an absolute path
+        /// Name of the volume, or path of a host directory
+        #[arg(value_parser = parse_volume)]
         name: String,
 
         /// Member to delete the volume from, if several members have a volume with this name
@@ -182,7 +195,8 @@ pub enum VolumeCommand {
   raptor config set backup.targets.nas '{\"url\": \"sftp://me@nas/backups\", \"volumes\": true}'
   raptor volume backup shop_db")]
     Backup {
-        /// Name of the volume
+        /// Name of the volume, or path of a host directory
+        #[arg(value_parser = parse_volume)]
         name: String,
 
         /// Name of the backup target [default: all targets that accept volumes]
@@ -202,6 +216,15 @@ pub enum VolumeCommand {
     Restore(RestoreArguments),
 }
 
+/// Removes trailing and doubled slashes from the path of a host directory.
+#[allow(clippy::unnecessary_wraps, reason = "clap requires this signature")]
+fn parse_volume(name: &str) -> Result<String, Infallible> {
+    if !is_host_directory(name) {
+        return Ok(name.to_owned());
+    }
+    Ok(Path::new(name).components().collect::<PathBuf>().display().to_string())
+}
+
 impl VolumeCommand {
     /// Returns whether the command waits for an operation that continues in the cluster after
     /// Ctrl-C.
@@ -212,7 +235,8 @@ impl VolumeCommand {
 
 #[derive(Debug, Args)]
 pub struct RestoreArguments {
-    /// Name of the volume
+    /// Name of the volume, or path of a host directory
+    #[arg(value_parser = parse_volume)]
     pub name: String,
 
     /// Snapshot to restore: a name, an ID, `latest`, or a point in time.
@@ -248,7 +272,8 @@ pub struct RestoreArguments {
 
 #[derive(Debug, Args)]
 pub struct CreateArguments {
-    /// Name of the volume
+    /// Name of the volume, or path of a host directory
+    #[arg(value_parser = parse_volume)]
     pub name: String,
 
     /// How the volume is stored [default: the driver that its app needs, otherwise `docker`]
@@ -335,15 +360,11 @@ pub async fn run(
                 .await
                 .map(Outcome::from)
         }
+        VolumeCommand::Create(CreateArguments { name, node, .. }) if is_host_directory(&name) => {
+            use_host_directory(globals, connection, name, node).await.map(Outcome::from)
+        }
         VolumeCommand::Create(CreateArguments { name, driver, node }) => {
             create(globals, connection, name, driver.map(VolumeDriver::from), node)
-                .await
-                .map(Outcome::from)
-        }
-        VolumeCommand::Rm { name, node, .. } if DataKey::from(name.as_str()).is_host_path() => {
-            // Normalise the path, because the recorded path has no trailing or doubled slashes.
-            let path: PathBuf = Path::new(&name).components().collect();
-            forget_leftover_path(globals, connection, path.display().to_string(), node)
                 .await
                 .map(Outcome::from)
         }
@@ -437,6 +458,8 @@ fn table(volumes: &[VolumeRow]) -> String {
     ]);
     for VolumeRow { volume, copy, unused, kept_copies } in volumes {
         let driver = match volume.driver {
+            _ if volume.is_foreign => "not data",
+            _ if volume.is_original => "host",
             VolumeDriver::Docker => "docker",
             VolumeDriver::Directory => "directory",
         };
@@ -450,6 +473,7 @@ fn table(volumes: &[VolumeRow]) -> String {
             let apps = match unused {
                 Some(UnusedData::Kept) => "(kept)",
                 Some(UnusedData::Outdated) => "(outdated)",
+                None if is_staged_volume(&volume.name) => "(unpacked copy)",
                 None if apps.is_empty() => "(no app)",
                 None => apps.as_str(),
             };

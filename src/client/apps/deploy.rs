@@ -7,6 +7,7 @@
 
 mod draft;
 mod facts;
+mod first_copies;
 pub(crate) mod follow;
 mod gather;
 mod perform;

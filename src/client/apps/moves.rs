@@ -6,12 +6,14 @@ use raptor_api::request::ListVolumes;
 use raptor_api::snapshots::{MoveData, PlanMoves, VolumeMoveResult};
 use raptor_api::{ApiClient, ClientError};
 use raptor_model::display::{format_bytes, printable};
+use raptor_model::shell::quote_for_hint;
 use raptor_planner::services::plan::{DataMove, DrainForecast};
 use raptor_planner::services::status::{TaskReport, TaskStateSummary};
 use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
 
 use crate::apps::readiness::wait_and_report_unready;
+use crate::confirm::{Consent, Risk};
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
 use crate::machines::protection::warn_of_unprotected_snapshots;
@@ -71,6 +73,21 @@ impl DataMoves {
             drain: plan.drain,
         })
     }
+
+    /// Returns the effects of the moves that need consent.
+    pub(crate) fn risks(&self) -> Vec<Risk> {
+        let mut risks = Vec::new();
+        for SizedMove { plan, .. } in &self.moves {
+            for path in &plan.originals {
+                let action = format!(
+                    "continue with a copy of {path} on {}, whose changes no program on {} will see",
+                    plan.target_name, plan.source_name
+                );
+                risks.push(Risk::new(Consent::LeaveHost, action));
+            }
+        }
+        risks
+    }
 }
 
 impl From<DataMove> for SizedMove {
@@ -118,9 +135,14 @@ impl SizedMove {
         let old = volumes
             .difference(&moved.restored.shared)
             .filter(|name| !moved.removed.contains(*name));
-        lines.extend(old.map(|name| {
-            format!("{source_name} keeps the old files until `raptor volume rm {name} --node {source_name}`")
-        }));
+        for name in old {
+            lines.push(if self.plan.originals.contains(name) {
+                format!("{name} stays on {source_name}, but the services no longer use it")
+            } else {
+                let name = quote_for_hint(name);
+                format!("{source_name} keeps the old files until `raptor volume rm {name} --node {source_name}`")
+            });
+        }
         Some(lines.join("\n"))
     }
 

@@ -12,6 +12,7 @@ use crate::apps::change::{AppService, ServiceChanged, ServiceWrite, qualified_se
 use crate::apps::check_tasks_known;
 use crate::apps::moves::DataMoves;
 use crate::change::PlannedChange;
+use crate::confirm::confirm_risks;
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
 use crate::session::Session;
@@ -67,7 +68,12 @@ pub async fn plan<'a>(
                 member.name
             )));
         }
+        let risks = data.risks();
+        for risk in risks.iter().filter(|_| session.dry_run) {
+            session.note(&risk.to_string());
+        }
         return Ok(Relocation::WithData(PlannedChange::new(data.clone(), async move {
+            confirm_risks(session, &risks).await?;
             for data_move in &mut data.moves {
                 data_move.perform(session, &client, &interrupt).await?;
             }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use raptor_api::snapshots::{GetHosts, SnapshotReceipt, TakeSnapshot};
 use raptor_api::{ApiClient, ClientError};
 use raptor_model::display::format_duration;
+use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::{OmissionReason, SnapshotKind};
 use raptor_model::{
     AppName, AppRecord, AppSpec, NodeId, Progress, Revision, ServiceName, ServiceSpec,
@@ -14,9 +15,7 @@ use raptor_planner::services::deploy::running_spec;
 use raptor_planner::services::desired::job_kind;
 use raptor_planner::services::failover::{configured_failover_ms, effective_failover_ms};
 use raptor_planner::services::plan::JobKind;
-use raptor_planner::services::replication::{
-    VolumeGroup, copy_exclusions_by_name, protecting_standbys, volume_groups,
-};
+use raptor_planner::services::replication::{VolumeGroup, protecting_standbys, volume_groups};
 use raptor_planner::services::{ChangeKind, ServiceChange, changes};
 use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
@@ -43,22 +42,11 @@ pub struct PreDeploySnapshot {
     pub commands: Vec<String>,
 }
 
-/// Returns the lines of a deploy plan that describe new data, and changes to replication and
+/// Returns the lines of a deploy plan that describe changes to the settings for replication and
 /// failover, when `spec` replaces the running revision of `record`.
 pub fn replication_plan_lines(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<String> {
     let running = record.and_then(running_spec);
-    let before = running.map_or_default(copy_exclusions_by_name);
-
     let mut lines = Vec::new();
-    for (name, exclusion) in copy_exclusions_by_name(spec) {
-        if before.get(&name) == Some(&exclusion) {
-            continue;
-        }
-        lines.push(match exclusion {
-            Some(reason) => format!("{name} is not copied to another member ({reason})"),
-            None => format!("{name} is copied"),
-        });
-    }
 
     let was_automatic = running.and_then(configured_failover_ms).is_some();
     let failover = match (running, configured_failover_ms(spec).is_some()) {
@@ -243,7 +231,8 @@ async fn snapshot_groups(
         names.retain(|name| !receipt.left_out.contains_key(name));
         let all = if names.len() > 1 { " --all" } else { "" };
         if let Some(first) = names.first() {
-            commands.push(format!("raptor volume restore {first} --at {name}{all}"));
+            commands
+                .push(format!("raptor volume restore {} --at {name}{all}", quote_for_hint(first)));
         }
         volumes.extend(names);
     }

@@ -485,6 +485,7 @@ mod tests {
                 name: format!("shop_{number}"),
                 is_docker_volume: true,
                 is_external: false,
+                is_original: false,
                 node,
                 ownership_keys: BTreeSet::new(),
             });

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use raptor_machines::ssh::{SshTarget, keys};
-use raptor_model::SshDestination;
+use raptor_model::{Plan, SshDestination};
 use raptor_planner::machines::spawn::{SlaveRequest, SlaveTarget};
 
 use crate::configuration;
@@ -36,10 +36,23 @@ pub struct SlaveOptions {
 /// machine.
 pub async fn plan(
     session: &Session,
-    mut targets: Vec<SlaveTarget>,
+    targets: Vec<SlaveTarget>,
     options: SlaveOptions,
     interrupt: Interrupt,
 ) -> Result<MachineChange<'_>, CommandError> {
+    let shows_members = options.join;
+    let (addition, plan) = prepare(session, targets, options).await?;
+    Ok(machines::change_from_plan(session, plan, async move |plan| {
+        addition.perform(session, &plan, shows_members, interrupt).await
+    }))
+}
+
+/// Reads the cluster, and returns the plan to add or repair `targets` with the means to perform it.
+pub(crate) async fn prepare(
+    session: &Session,
+    mut targets: Vec<SlaveTarget>,
+    options: SlaveOptions,
+) -> Result<(Addition, Plan), CommandError> {
     let identity_file = options.identity_file.as_deref().map(absolute_key_file).transpose()?;
     if !session.dry_run
         && let Some(first) = targets.first()
@@ -62,9 +75,7 @@ pub async fn plan(
         cluster: addition.snapshot.cluster.clone(),
     };
     let plan = addition.plan_slave(session, &request).await?;
-    Ok(machines::change_from_plan(session, plan, async move |plan| {
-        addition.perform(session, &plan, request.join, interrupt).await
-    }))
+    Ok((addition, plan))
 }
 
 /// Asks for the passphrase of a locked key before progress is displayed.

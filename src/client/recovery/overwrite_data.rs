@@ -20,9 +20,10 @@ use crate::error::CommandError;
 use crate::interrupt::Interrupt;
 use crate::recovery::app_data::has_volumes;
 use crate::session::Session;
-use crate::volumes::backed_up::{all_kept_volumes, restore_latest};
+use crate::volumes::backed_up::{all_kept_volumes, latest_from, restore_latest};
 use crate::volumes::offsite::{
-    VolumeRecoveryReport, has_data_to_back_up, lost_volumes, recover_all, replicated_volume_groups,
+    Placing, VolumeRecoveryReport, has_data_to_back_up, lost_volumes, recover_all,
+    replicated_volume_groups,
 };
 use crate::volumes::relay::{Relay, RelayAccess};
 
@@ -113,7 +114,7 @@ pub(super) async fn write_with_data(
         let mounted = replicated_volume_groups(saved).into_iter().flat_map(|group| group.volumes);
         for volume in deleted_volumes(mounted, &running) {
             if has_data {
-                match restore_latest(session, &volume, &target, None, interrupt).await? {
+                match restore_latest(session, latest_from(&volume, &target), interrupt).await? {
                     Some(failure) => session.alert(&format!("warning: {failure}")),
                     None => continue,
                 }
@@ -126,13 +127,19 @@ pub(super) async fn write_with_data(
 
         let deleted = deleted_volumes(replicated_kept_volumes(saved), &running);
         if has_data {
-            let recovering =
-                recover_all(session, client, target.clone(), None, &already_lost, interrupt);
+            let recovering = recover_all(
+                session,
+                client,
+                target.clone(),
+                Placing::Anywhere,
+                &already_lost,
+                interrupt,
+            );
             let mut report = recovering.await?;
             for volume in deleted {
-                report
-                    .errors
-                    .extend(restore_latest(session, &volume, &target, None, interrupt).await?);
+                report.errors.extend(
+                    restore_latest(session, latest_from(&volume, &target), interrupt).await?,
+                );
             }
             return Ok(report);
         }

@@ -3,6 +3,8 @@
 
 mod destination;
 mod drill;
+mod outcome;
+mod servers;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,14 +12,16 @@ use std::sync::Arc;
 use data_encoding::BASE64;
 use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::config::trust::Setting;
+use raptor_machines::config::usable::config_from_sections;
 use raptor_machines::config::{Config, Home};
 use raptor_machines::executor::PendingCluster;
 use raptor_machines::recovery_key;
 use raptor_model::display::{format_duration, printable};
 use raptor_model::sections::RESTORING_SECTION;
 use raptor_model::shell::quote_for_hint;
-use raptor_model::{ClusterId, Member, Name, Timestamp};
+use raptor_model::{ClusterId, Member, Name, SshDestination, Timestamp};
 use raptor_planner::fields;
+use raptor_planner::machines::spawn::SlaveTarget;
 use raptor_store::backup::{
     Archive, ArchiveError, ArchiveHeader, BackupLocation, FoundArchive, backend, catalog,
 };
@@ -36,7 +40,8 @@ use crate::interrupt::Interrupt;
 use crate::machines::RunReport;
 use crate::machines::addition::{Addition, lock_directory};
 use crate::machines::pool::with_quarantined_pool;
-use crate::recovery::app_data::recover_apps;
+use crate::machines::slave::{self, SlaveOptions};
+use crate::recovery::app_data::{DataSource, DataUse, recover_apps};
 use crate::recovery::backup::{read_credentials, target_access_settings};
 use crate::recovery::overwrite;
 use crate::recovery::overwrite_data::write_with_data;
@@ -46,11 +51,18 @@ use crate::recovery::restore::destination::{
 use crate::recovery::restore::drill::{
     DRILL_COMPUTE_TYPE, disable_automation, drill_name, drill_next_steps,
 };
+use crate::recovery::restore::outcome::{describe_losses, wait_for_apps};
+use crate::recovery::restore::servers::{describe_server, plan_servers};
 use crate::recovery::restore_changes::{
     RestoreTarget, UnfinishedRestore, install_modules, restore_changes,
 };
 use crate::session::Session;
-use crate::volumes::offsite::{VolumeRecoveryReport, replicated_volume_groups};
+use crate::volumes::offsite::{
+    Placing, VolumeRecoveryReport, replicated_volume_groups, volume_targets,
+};
+
+/// The settings that decide which server types there are.
+const SERVER_TYPE_SECTIONS: [&str; 2] = ["server_types", "default_server_type"];
 
 /// The options of `raptor restore`.
 #[derive(Debug, Clone)]
@@ -70,7 +82,11 @@ pub struct RestoreOptions {
     /// read.
     pub credentials_file: Option<PathBuf>,
 
-    /// The path of the private SSH key for an SFTP target.
+    /// The existing servers on which the new cluster is installed. Without any, one machine of
+    /// `compute_type` is created.
+    pub onto: Vec<SshDestination>,
+
+    /// The path of the private SSH key for an SFTP target, and for the servers in `onto`.
     pub identity: Option<PathBuf>,
 
     /// Whether to restore a backup even if nothing proves that a member of the cluster made it.
@@ -117,6 +133,9 @@ pub struct RestorePlan {
     /// The apps, settings and secrets that change in the running cluster, one line for each.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub differences: Vec<String>,
+    /// The servers that are added, one line for each.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub servers: Vec<String>,
     /// The effects of the restore that `--yes` does not confirm.
     #[serde(skip)]
     pub risks: Vec<Risk>,
@@ -147,6 +166,8 @@ pub struct Restored {
     pub drill: Option<String>,
     /// The results of recovering the apps' volumes from a backup target.
     pub apps: VolumeRecoveryReport,
+    /// Messages about what the old cluster had, and the backup does not.
+    pub losses: Vec<String>,
 }
 
 /// Reads a backup, and plans its restore. The change holds a lock that excludes other restores in
@@ -172,7 +193,21 @@ pub async fn plan_restore(
     let lock = if session.dry_run { None } else { Some(RestoreLock::take(&session).await?) };
     let destination = find_destination(&session, &backup, &options).await?;
 
+    if destination.overwrite.is_some() && !options.onto.is_empty() {
+        return Err(CommandError::user(format!(
+            "cluster {cluster} is running, and --onto creates a new one"
+        ))
+        .with_hint("add servers with `raptor slave`, or add --drill to test the backup on them"));
+    }
+
+    let mut servers = Vec::new();
+    if !options.onto.is_empty() {
+        let config = config_from_sections(content.document.config(), &SERVER_TYPE_SECTIONS);
+        servers = plan_servers(&content.document, &config, &options.onto);
+    }
+
     let plan = RestorePlan {
+        servers: servers.iter().map(describe_server).collect(),
         cluster,
         document_updates: content.document_updates,
         from: backup.name.clone(),
@@ -193,8 +228,16 @@ pub async fn plan_restore(
     };
     Ok(PlannedChange::new(plan, async move {
         let _lock = lock;
-        Box::pin(perform(session, &options, backup, destination, &*show_machine, interrupt)).await
+        let machines = NewMachines { servers, show: &*show_machine };
+        Box::pin(perform(session, &options, backup, destination, machines, interrupt)).await
     }))
+}
+
+/// The first machines of a new cluster.
+struct NewMachines<'a> {
+    /// The user's own servers. Without any, one machine is created.
+    servers: Vec<SlaveTarget>,
+    show: &'a FirstMachineCallback,
 }
 
 /// Restores `backup` into `destination`. Creates the cluster first if it is not running.
@@ -203,10 +246,13 @@ async fn perform(
     options: &RestoreOptions,
     mut backup: Backup,
     destination: RestoreDestination,
-    show_machine: &FirstMachineCallback,
+    machines: NewMachines<'_>,
     interrupt: Interrupt,
 ) -> Result<RestoreOutcome, CommandError> {
+    // The cluster of a drill has no backup targets, so that it cannot write to them.
+    let mut targets = volume_targets(&backup.archive.content.document);
     if options.drill {
+        targets.clear();
         disable_automation(&session, &mut backup.archive.content.document)?;
     }
     if let Some(overwrite) = &destination.overwrite {
@@ -240,14 +286,22 @@ async fn perform(
 
     let is_new_cluster = destination.running_cluster.is_none() || destination.unfinished.is_some();
     let connection = match destination.running_cluster {
-        Some(connection) => connection,
-        None => {
-            match create_cluster(&mut session, options, &backup, show_machine, interrupt.clone())
-                .await?
-            {
-                Ok(connection) => connection,
-                Err(status) => return Ok(RestoreOutcome::NoMachine(status)),
+        Some(connection) if options.onto.is_empty() => connection,
+        // An interrupted restore may not have added all of its servers.
+        running => {
+            let status = match running {
+                Some(_) => {
+                    add_servers(&session, options, machines, None, interrupt.clone()).await?
+                }
+                None => {
+                    create_cluster(&mut session, options, &backup, machines, interrupt.clone())
+                        .await?
+                }
+            };
+            if status != ExitStatus::DONE {
+                return Ok(RestoreOutcome::NoMachine(status));
             }
+            agent::open(&session).await?
         }
     };
 
@@ -265,17 +319,29 @@ async fn perform(
 
     let left =
         if options.destroy_old { destroy_old_machines(&session, destination.old).await } else { 0 };
-    if is_new_cluster && !options.drill {
-        apps = recover_apps(&session, &connection, document, &backup.location, &interrupt).await?;
+    if is_new_cluster {
+        let usage = match (options.drill, options.onto.is_empty()) {
+            (true, _) => DataUse::Check,
+            (false, true) => DataUse::Recover(Placing::Anywhere),
+            (false, false) => DataUse::Recover(Placing::Spread),
+        };
+        let source = DataSource { document, named: &backup.location, targets };
+        apps = recover_apps(&session, &connection, source, usage, &interrupt).await?;
     }
     // Only a repeated restore can read the named target again.
     if apps.errors.is_empty() {
         mark_finished(&connection.client).await?;
     }
 
+    if !options.onto.is_empty() && !options.drill {
+        let deployed = document.deployed_apps();
+        apps.errors.extend(wait_for_apps(&connection.client, &deployed, &interrupt).await?);
+    }
+
+    let losses = if is_new_cluster { describe_losses(document) } else { Vec::new() };
     let members = connection.client.members().await?;
     let drill = if options.drill { Some(drill_next_steps(&session)) } else { None };
-    Ok(RestoreOutcome::Restored(Restored { members, left, drill, apps }))
+    Ok(RestoreOutcome::Restored(Restored { members, left, drill, apps, losses }))
 }
 
 /// Removes the marker of an unfinished restore from the document, if there is one.
@@ -363,15 +429,14 @@ impl Drop for RestoreLock {
     }
 }
 
-/// Creates the first machine of the new cluster, which gets a new id. The inner error is the exit
-/// status if the machine could not be created.
+/// Creates the new cluster, which gets a new id. Returns the exit status of adding its machines.
 async fn create_cluster(
     session: &mut Session,
     options: &RestoreOptions,
     backup: &Backup,
-    show_machine: &FirstMachineCallback,
+    machines: NewMachines<'_>,
     interrupt: Interrupt,
-) -> Result<Result<Connection, ExitStatus>, CommandError> {
+) -> Result<ExitStatus, CommandError> {
     let document = &backup.archive.content.document;
     session.assumed_document = Some(Arc::new(document.clone()));
     // Check the configuration before anything is created, because it may need something that this
@@ -391,26 +456,59 @@ async fn create_cluster(
     recovery_key::save_as_current(&home, founding.cluster_id(), &name, &backup.key)
         .map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
 
-    let for_drill = if options.drill { Some(DRILL_COMPUTE_TYPE.to_owned()) } else { None };
-    let mut addition = Addition::for_spawn(session).await?;
     let unfinished = UnfinishedRestore { backup: backup.name.clone(), has_document: false };
-    addition.first_write = Some(WriteRequest {
+    let first_write = Some(WriteRequest {
         note: "record the start of the restore".to_owned(),
         changes: vec![unfinished.to_change()],
     });
-    let request = addition.spawn_request(options.compute_type.clone().or(for_drill), None);
-    let plan = addition.plan_spawn(session, &request)?;
-    let report = addition.perform(session, &plan, false, interrupt).await?;
-    show_machine(&report)?;
+    let status = if machines.servers.is_empty() {
+        let for_drill = if options.drill { Some(DRILL_COMPUTE_TYPE.to_owned()) } else { None };
+        let mut addition = Addition::for_spawn(session).await?;
+        addition.first_write = first_write;
+        let request = addition.spawn_request(options.compute_type.clone().or(for_drill), None);
+        let plan = addition.plan_spawn(session, &request)?;
+        let report = addition.perform(session, &plan, false, interrupt).await?;
+        (machines.show)(&report)?;
+        report.overall_status()
+    } else {
+        add_servers(session, options, machines, first_write, interrupt).await?
+    };
 
-    let status = report.overall_status();
-    if status == ExitStatus::DONE {
-        return agent::open(session).await.map(Ok);
-    }
-    if PendingCluster::load(&home, &name).is_ok_and(|left| left.is_none()) {
+    let has_failed = status != ExitStatus::DONE && status != ExitStatus::PARTIAL;
+    if has_failed && PendingCluster::load(&home, &name).is_ok_and(|left| left.is_none()) {
         recovery_key::forget_if_duplicate(&home, founding.cluster_id());
     }
-    Ok(Err(status))
+    Ok(status)
+}
+
+/// Adds the user's own servers to the cluster, or founds it with them and with `first_write`.
+async fn add_servers(
+    session: &Session,
+    options: &RestoreOptions,
+    machines: NewMachines<'_>,
+    first_write: Option<WriteRequest>,
+    interrupt: Interrupt,
+) -> Result<ExitStatus, CommandError> {
+    for server in &machines.servers {
+        session.note(&describe_server(server));
+    }
+    let settings = SlaveOptions {
+        identity_file: options.identity.clone(),
+        concurrent: machines.servers.len(),
+        force: options.force,
+        provision: true,
+        join: true,
+    };
+    let (mut addition, plan) = slave::prepare(session, machines.servers, settings).await?;
+    addition.first_write = first_write;
+    let report = addition.perform(session, &plan, false, interrupt).await?;
+    (machines.show)(&report)?;
+
+    let status = report.overall_status();
+    if status != ExitStatus::DONE {
+        session.note("no app is restored yet; run the command again, with or without the servers that have failed");
+    }
+    Ok(status)
 }
 
 /// Writes the backup's document into the connected cluster. The parts that create machines are

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use raptor_api::ApiClient;
 use raptor_api::snapshots::ListBackedUpSnapshots;
-use raptor_model::{ClusterRecords, Name, NodeId};
+use raptor_model::{ClusterRecords, NodeId};
 use raptor_planner::services::replication::{kept_copies, kept_volumes};
 use raptor_planner::services::volumes::AppVolume;
 
@@ -36,28 +36,18 @@ pub(crate) async fn lost_kept_volumes(
     Ok(copies.filter(|kept| !members.contains(&kept.owner)).map(|kept| kept.name).collect())
 }
 
-/// Restores the latest snapshot of `volume` at the backup target `from` without asking, on `node` if
-/// that is given. Returns a message if that has failed.
+/// Performs the restore that `options` describe, without asking. Returns a message if it has failed.
 ///
 /// # Errors
 ///
 /// Fails if the user interrupts.
 pub(crate) async fn restore_latest(
     session: &Session,
-    volume: &str,
-    from: &str,
-    node: Option<Name>,
+    options: RestoreOptions,
     interrupt: &Interrupt,
 ) -> Result<Option<String>, CommandError> {
-    let options = RestoreOptions {
-        volume: volume.to_owned(),
-        at: LATEST.to_owned(),
-        new_name: None,
-        driver: None,
-        all: false,
-        node,
-        from: Some(from.to_owned()),
-    };
+    let volume = options.volume.clone();
+    let is_copy = options.new_name.is_some();
     let session = Session { yes: true, ..session.clone() };
     let restored = async {
         let connection = agent::open(&session).await?;
@@ -67,10 +57,27 @@ pub(crate) async fn restore_latest(
     match Box::pin(restored).await {
         Ok(restored) => {
             let time = restored.at.format_date_time();
-            session.note(&format!("{volume} gets the data of {time} UTC on {}", restored.node));
+            session.note(&if is_copy {
+                format!("{volume} of {time} UTC is verified, and unpacked as {}", restored.restored)
+            } else {
+                format!("{volume} gets the data of {time} UTC on {}", restored.node)
+            });
             Ok(None)
         }
         Err(error) if error.exit_status() == ExitStatus::INTERRUPTED => Err(error),
         Err(error) => Ok(Some(format!("{volume} is not restored: {}", error.on_one_line()))),
+    }
+}
+
+/// Returns the options that restore the latest snapshot of `volume` from the backup target `from`.
+pub(crate) fn latest_from(volume: &str, from: &str) -> RestoreOptions {
+    RestoreOptions {
+        volume: volume.to_owned(),
+        at: LATEST.to_owned(),
+        new_name: None,
+        driver: None,
+        all: false,
+        node: None,
+        from: Some(from.to_owned()),
     }
 }

@@ -2,6 +2,7 @@
 
 use raptor_api::request::{CreateVolume, ListVolumes};
 use raptor_api::{VolumeDriver, VolumeReport, VolumeRequest, WriteRequest};
+use raptor_model::host_directory::is_host_directory;
 use raptor_model::sections::{APPS_SECTION, MACHINES_SECTION, VOLUME_HISTORIES_SECTION};
 use raptor_model::volume_history::DataOrigin;
 use raptor_model::{Name, Status};
@@ -28,6 +29,12 @@ pub struct VolumeChanged {
     change: VolumeChange,
     driver: VolumeDriver,
     node: Option<Name>,
+}
+
+impl VolumeChanged {
+    pub(super) fn created(name: String, driver: VolumeDriver, node: Name) -> Self {
+        Self { change: VolumeChange::Created(name), driver, node: Some(node) }
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -66,6 +73,14 @@ pub async fn remove(
     let mut volumes = client.call(&ListVolumes).await?;
     let place = node.as_ref().map_or_default(|node| format!(" on {node}"));
     let is_selected = |owner: Option<&Name>| node.is_none() || owner == node.as_ref();
+
+    // Of a host directory, raptor deletes only a copy in its own storage.
+    if is_host_directory(&name) {
+        volumes.retain(|volume| !volume.is_original);
+        if !volumes.iter().any(|volume| volume.name == name && is_selected(volume.node.as_ref())) {
+            return forget_original(session, connection, name, node).await;
+        }
+    }
 
     // The document may remember a volume that was deleted by hand, or whose member has left.
     if !volumes.iter().any(|volume| volume.name == name && is_selected(volume.node.as_ref())) {
@@ -119,29 +134,42 @@ pub async fn remove(
     }))
 }
 
-/// Plans to remove the record that a removed app has left the absolute `path` on a machine. The
-/// files belong to the user, and are not deleted.
+/// Plans to remove the records of the host directory `path`, which no app uses on its member any more.
+/// The files belong to the user, and are not deleted.
 ///
 /// # Errors
 ///
 /// Fails unless exactly one machine, or the given `node`, has such a record.
-pub async fn forget_leftover_path(
+async fn forget_original(
     session: &Session,
     connection: Connection,
     path: String,
     node: Option<Name>,
 ) -> Result<PlannedChange<'_, VolumePlan, VolumeChanged>, CommandError> {
-    let known = connection.client.machines().await?;
-    let (node, change) = forget_path(&known, &path, node.as_ref())?;
+    let client = &connection.client;
+    let document =
+        client.sections(&[APPS_SECTION, MACHINES_SECTION, VOLUME_HISTORIES_SECTION]).await?;
+    let members = client.members().await?;
+    let changes_on =
+        |node: &Name| forget_absent(&document, &members, &path, |owner| owner == Some(node));
+
+    let (node, changes) = match node {
+        Some(node) if !changes_on(&node).is_empty() => (node.clone(), changes_on(&node)),
+        _ => {
+            let (node, change) = forget_path(&document.machines(), &path, node.as_ref())?;
+            let mut changes = changes_on(&node);
+            if !changes.contains(&change) {
+                changes.push(change);
+            }
+            (node, changes)
+        }
+    };
     Ok(PlannedChange::new(VolumePlan { plan: "forget path", volume: path.clone() }, async move {
         let action = format!("forget {path} on {node}");
         let question =
             format!("{action} (its files stay, but a rule may remove the machine with them)");
         confirm(session, &question).await?;
-        connection
-            .client
-            .write_document(&WriteRequest { note: action, changes: vec![change] })
-            .await?;
+        connection.client.write_document(&WriteRequest { note: action, changes }).await?;
         Ok(VolumeChanged {
             change: VolumeChange::Forgotten(path),
             driver: VolumeDriver::Directory,
@@ -264,7 +292,7 @@ pub async fn create(
             let summary = format!("the volume {name} is on {node}");
             connection.client.write_document(&WriteRequest { note: summary, changes }).await?;
         }
-        Ok(VolumeChanged { change: VolumeChange::Created(name), driver, node: Some(node) })
+        Ok(VolumeChanged::created(name, driver, node))
     }))
 }
 

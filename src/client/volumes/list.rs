@@ -148,7 +148,7 @@ fn kept_volumes(apps: &AppRecords, node: NodeId) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for (app, record) in apps.iter().filter(|(_, record)| record.is_removed()) {
         let owned = record.owners.iter().filter(|(_, owner)| **owner == node);
-        names.extend(owned.map(|(key, _)| data_name(app, key)));
+        names.extend(owned.map(|(key, _)| data_name(app, record, key)));
     }
     names
 }

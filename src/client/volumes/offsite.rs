@@ -15,6 +15,7 @@ use raptor_model::{ClusterRecords, Member, Name, NodeId};
 use raptor_planner::services::app_files::have_own_files;
 use raptor_planner::services::deploy::running_spec;
 use raptor_planner::services::replication::{VolumeGroup, copy_exclusions_by_name, volume_groups};
+use raptor_planner::services::volumes::is_staged_volume;
 use raptor_store::backup::BackupLocation;
 use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
@@ -28,7 +29,7 @@ use crate::interrupt::Interrupt;
 use crate::journal;
 use crate::machines::throwaway;
 use crate::session::Session;
-use crate::volumes::backed_up::{all_kept_volumes, lost_kept_volumes, restore_latest};
+use crate::volumes::backed_up::{all_kept_volumes, latest_from, lost_kept_volumes, restore_latest};
 use crate::volumes::relay::{Relay, RelayAccess};
 use crate::volumes::{VolumePlan, find_member, groups_with, until_interrupted};
 
@@ -194,7 +195,9 @@ pub(crate) fn has_data_to_back_up(document: &ClusterRecords) -> bool {
 pub(crate) fn unreplicated_data(document: &ClusterRecords) -> Vec<String> {
     let mut descriptions = BTreeSet::new();
     for record in document.deployed_apps().values() {
-        for (name, reason) in running_spec(record).into_iter().flat_map(copy_exclusions_by_name) {
+        for (name, reason) in
+            running_spec(record).map_or_default(|spec| copy_exclusions_by_name(record, spec))
+        {
             if let Some(reason) = reason {
                 descriptions.insert(format!("{name} ({reason})"));
             }
@@ -216,7 +219,7 @@ pub(crate) async fn unused_volumes(client: &ApiClient, backups: &[VolumeBackup])
         let is_included =
             backups.iter().any(|backup| backup.result.volumes.contains_key(&volume.name));
         let has_data = !volume.name.is_empty() && !volume.is_empty && !volume.is_missing;
-        if volume.apps.is_empty() && has_data && !is_included {
+        if volume.apps.is_empty() && has_data && !is_included && !is_staged_volume(&volume.name) {
             names.insert(format!("{} (no app uses it)", volume.name));
         }
     }
@@ -288,14 +291,58 @@ pub(crate) async fn lost_volumes(client: &ApiClient) -> Result<Vec<String>, Comm
     Ok(lost.into_iter().filter_map(representative).collect())
 }
 
+/// The members that get the volumes of a backup.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Placing<'a> {
+    /// Each recovery chooses a member by itself.
+    Anywhere,
+    /// All volumes go to this member.
+    On(&'a Member),
+    /// The apps take turns among the members that their placement allows. If a recovery fails, for
+    /// example for lack of space, the next member is tried.
+    Spread,
+}
+
+impl Placing<'_> {
+    /// Returns the new owners to try for `request`, in order. `None` leaves the choice to the
+    /// recovery. `earlier` are the recoveries so far.
+    async fn candidates(
+        self,
+        client: &ApiClient,
+        request: &RecoverVolume,
+        earlier: &[VolumeRecoveryResult],
+    ) -> Result<Vec<Option<NodeId>>, CommandError> {
+        let mut members = match self {
+            Self::Anywhere => return Ok(vec![None]),
+            Self::On(member) => return Ok(vec![Some(member.id)]),
+            Self::Spread => client.members().await?,
+        };
+        members.sort_by_key(|member| {
+            earlier.iter().filter(|done| done.plan.owner == member.id).count()
+        });
+
+        let mut candidates = Vec::new();
+        for member in members {
+            let trial =
+                RecoverVolume { target: Some(member.id), is_dry_run: true, ..request.clone() };
+            if client.call(&trial).await.is_ok_and(|trial| trial.plan.fits_placement) {
+                candidates.push(trial.target);
+            }
+        }
+        if candidates.is_empty() {
+            candidates.push(None);
+        }
+        Ok(candidates)
+    }
+}
+
 /// Recovers from the backup target `from` the project directories, local images and volumes that no
-/// member has, including kept volumes, except the `skipped` volumes. The volumes go to the member
-/// `target`, if one is given.
+/// member has, including kept volumes, except the `skipped` volumes.
 pub(crate) async fn recover_all(
     session: &Session,
     client: &ApiClient,
     from: String,
-    target: Option<&Member>,
+    placing: Placing<'_>,
     skipped: &[String],
     interrupt: &Interrupt,
 ) -> Result<VolumeRecoveryReport, CommandError> {
@@ -311,29 +358,45 @@ pub(crate) async fn recover_all(
         let what = format!("{volume} to be unpacked");
         let from = Some(from.clone());
         let operator = Some(journal::operator_name());
-        let target = target.map(|member| member.id);
-        let request =
-            RecoverVolume { volume: volume.clone(), target, is_dry_run: false, from, operator };
-        match until_interrupted(&what, async { Ok(client.call(&request).await) }, interrupt).await?
-        {
-            Ok(recovery) => {
-                session.warn_all(&recovery.restored.warnings);
-                for name in &recovery.restored.saved_as {
-                    let host = &recovery.plan.owner_name;
-                    session.note(&format!("the data that {host} had before was saved as {name}"));
+        let mut request = RecoverVolume {
+            volume: volume.clone(),
+            target: None,
+            is_dry_run: false,
+            from,
+            operator,
+        };
+
+        let mut failure = None;
+        for target in placing.candidates(client, &request, &all.recovered).await? {
+            request.target = target;
+            let recovering = async { Ok(client.call(&request).await) };
+            match until_interrupted(&what, recovering, interrupt).await? {
+                Ok(recovery) => {
+                    session.warn_all(&recovery.restored.warnings);
+                    for name in &recovery.restored.saved_as {
+                        let host = &recovery.plan.owner_name;
+                        session
+                            .note(&format!("the data that {host} had before was saved as {name}"));
+                    }
+                    all.recovered.push(recovery);
+                    failure = None;
+                    break;
                 }
-                all.recovered.push(recovery);
+                Err(error) => failure = Some(format!("{volume} is not recovered: {error}")),
             }
-            Err(error) => all.errors.push(format!("{volume} is not recovered: {error}")),
         }
+        all.errors.extend(failure);
     }
 
     for volume in lost_kept_volumes(client, &from).await? {
         if skipped.contains(&volume) {
             continue;
         }
-        let node = target.map(|member| member.name.clone());
-        all.errors.extend(restore_latest(session, &volume, &from, node, interrupt).await?);
+        let mut options = latest_from(&volume, &from);
+        if let Placing::On(member) = placing {
+            options.node = Some(member.name.clone());
+        }
+        all.errors.extend(restore_latest(session, options, interrupt).await?);
     }
     Ok(all)
 }
@@ -361,6 +424,7 @@ pub async fn plan_recover_all(
     let volume = format!("{what} from {from}");
     Ok(PlannedChange::new(VolumePlan { plan: "recover", volume: volume.clone() }, async move {
         confirm(session, &format!("recover {volume}")).await?;
-        recover_all(session, &connection.client, from, target.as_ref(), &[], &interrupt).await
+        let placing = target.as_ref().map_or(Placing::Anywhere, Placing::On);
+        recover_all(session, &connection.client, from, placing, &[], &interrupt).await
     }))
 }

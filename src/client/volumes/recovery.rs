@@ -8,6 +8,7 @@ use raptor_api::snapshots::{FetchAppFiles, RecoverVolume, VolumeRecoveryResult};
 use raptor_api::{ApiClient, AppImage};
 use raptor_machines::fence_notice::FenceNotice;
 use raptor_model::display::abridged_list;
+use raptor_model::host_directory::is_host_directory;
 use raptor_model::snapshot::VolumeProtectionStatus;
 use raptor_model::timeouts::WRITE_ARRIVAL_TIMEOUT;
 use raptor_model::{AppRecord, Member, Name, Status};
@@ -76,6 +77,13 @@ pub fn describe(plan: &RecoveryPlan, previous: Option<&Name>) -> Vec<String> {
                 )
             }
         });
+    }
+    let arrivals = plan.volumes.iter().filter(|_| plan.owner != plan.previous_owner);
+    for volume in arrivals.filter(|volume| is_host_directory(&volume.name)) {
+        lines.push(format!(
+            "{owner_name} keeps {} in raptor's storage, not at that path",
+            volume.name
+        ));
     }
     lines.extend(
         plan.stranded

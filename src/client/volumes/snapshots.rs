@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use raptor_api::snapshots::{
     CheckRepository, ForgetSnapshot, GetHosts, RepositoryCheck, TakeSnapshot,
 };
+use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::{SnapshotKind, is_plain_name};
 use raptor_model::{EventKind, Name, NodeId, Timestamp};
 use raptor_sys::clock::wall_clock;
@@ -22,6 +23,7 @@ use crate::volumes::history::{
     History, HistoryRow, LATEST, RESERVED_PREFIXES, check_unique_name, history, matches_name_or_id,
     no_snapshot_error, parse_time, read_history,
 };
+use crate::volumes::host_directories::{begin_copies, copyable_uses};
 use crate::volumes::{VolumePlan, groups_with};
 
 const NAME_LENGTH_MAX: usize = 64;
@@ -78,13 +80,27 @@ pub async fn take(
 
     if is_taken(&name) {
         return Err(CommandError::user(format!("{volume} has a snapshot {name} already"))
-            .with_hint(format!("run `raptor volume forget {volume} {name}` to delete it")));
+            .with_hint(format!(
+                "run `raptor volume forget {} {name}` to delete it",
+                quote_for_hint(&volume)
+            )));
     }
 
-    let groups = groups_with(&connection.client.app_sections().await?, &volume)?;
+    // A user who names a volume without any copy consents to its first copy.
+    let document = connection.client.app_sections().await?;
+    let mut first_copies = Vec::new();
+    if rows.is_empty() {
+        first_copies = copyable_uses(&document.deployed_apps(), &volume);
+    }
+    if first_copies.is_empty() {
+        groups_with(&document, &volume)?;
+    }
+
     Ok(PlannedChange::new(
         VolumePlan { plan: "take a snapshot of", volume: volume.clone() },
         async move {
+            begin_copies(&connection.client, &first_copies).await?;
+            let groups = groups_with(&connection.client.app_sections().await?, &volume)?;
             let members = connection.client.members().await?;
             let hosts = connection.client.call(&GetHosts).await?;
 

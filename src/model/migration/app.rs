@@ -149,7 +149,14 @@ fn history_of(
     mut changes: Vec<OldGeneration>,
 ) -> Option<VolumeHistory> {
     let add = |history: &mut VolumeHistory, epoch, owner, previous_owner, origin| {
-        let generation = Generation { epoch, owner, previous_owner, origin, app_removed_at: None };
+        let generation = Generation {
+            epoch,
+            owner,
+            previous_owner,
+            origin,
+            app_removed_at: None,
+            stored_in: None,
+        };
         history.generations.insert(generation.id(), generation);
     };
 

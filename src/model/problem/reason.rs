@@ -242,6 +242,8 @@ reasons! {
         CannotFailOver,
         /// The witness is on the owner's host, so no failover is possible if that host dies.
         WitnessBesideOwner,
+        /// The standby has no unpacked copy, so a failover would take long.
+        ColdStandby,
     ]
     Service: [
         /// No task of the service is ready.

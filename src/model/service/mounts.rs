@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::host_directory::is_system_path;
 use crate::migration::ListedFiles;
 use crate::service::is_default;
 
@@ -125,12 +126,7 @@ impl Mount {
             && match &self.source {
                 MountSource::Volume { .. } => true,
                 MountSource::Project { is_written, .. } => *is_written,
-                // Sockets and devices hold no data.
-                MountSource::HostPath { path } => {
-                    !["/var/run/", "/run/", "/dev/", "/proc/", "/sys/"]
-                        .iter()
-                        .any(|prefix| path.starts_with(prefix))
-                }
+                MountSource::HostPath { path } => !is_system_path(path),
                 MountSource::Inline { .. } | MountSource::Tmpfs { .. } | MountSource::Listed(_) => {
                     false
                 }

@@ -5,6 +5,8 @@ use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::{LONGER_PAUSE_REMEDY, OmissionReason};
 use raptor_model::{Name, Problem, Reason, Remedy, Subject, steps};
 
+use crate::services::replication::Exclusion;
+
 /// How many volumes or members a message names.
 const NAMES_MAX: usize = 3;
 
@@ -34,6 +36,16 @@ pub enum VolumeCondition<'a> {
         owner: &'a str,
         copy: Option<&'a str>,
         are_all_reachable: bool,
+    },
+    /// The directory is gone, suddenly empty, or lacks a mount.
+    HostDirectoryMissing {
+        volume: &'a str,
+        owner: &'a str,
+        copy: Option<&'a str>,
+    },
+    Excluded {
+        volume: &'a str,
+        reason: Exclusion,
     },
     /// `standby` is the member for which the volume is too large, if that is the reason.
     LeftOut {
@@ -120,6 +132,11 @@ pub enum VolumeCondition<'a> {
     WitnessBesideOwner {
         volumes: &'a str,
     },
+    ColdStandby {
+        volumes: &'a str,
+        standby: &'a str,
+        cause: &'a str,
+    },
 }
 
 /// How a volume could continue without its owner.
@@ -172,6 +189,7 @@ pub enum FailoverObstacle {
     OnOwner { cause: String },
     NoLease { owner: String, grantors: String },
     NotCopied { volume: String },
+    HostDirectory { path: String },
     OnGrantor { cause: String },
 }
 
@@ -185,7 +203,9 @@ impl FailoverObstacle {
             }
             Self::OnOwner { cause } | Self::OnGrantor { cause } => cause.clone(),
             Self::NoLease { owner, grantors } => format!("{owner} gets no lease from {grantors}"),
-            Self::NotCopied { volume } => format!("{volume} is not copied"),
+            Self::NotCopied { volume } | Self::HostDirectory { path: volume } => {
+                format!("{volume} is not copied")
+            }
         }
     }
 
@@ -202,6 +222,9 @@ impl FailoverObstacle {
             Self::NotCopied { .. } => {
                 steps!["set `copies: 0` on that volume to fail over without it"]
             }
+            Self::HostDirectory { .. } => {
+                steps!["let raptor copy that directory, or mount it with `:ro`"]
+            }
             Self::OnGrantor { .. } => steps!["check the disks of the standby and the witness"],
         }
     }
@@ -213,13 +236,30 @@ impl VolumeCondition<'_> {
         Problem { subjects: subjects.into_iter().collect(), ..self.describe() }
     }
 
+    /// Returns the volume that the commands in the remedy name, unless the wording quotes it.
+    fn named_volume(&self) -> &str {
+        match self {
+            Self::LostWithMember { volume }
+            | Self::Missing { volume, .. }
+            | Self::BackupIsNewer { volume, .. }
+            | Self::LeaseExpired { first_volume: volume, .. }
+            | Self::SnapshotDamaged { snapshot: NamedSnapshot { volume, .. }, .. }
+            | Self::ForkRestored { fork: NamedSnapshot { volume, .. } } => volume,
+            _ => "",
+        }
+    }
+
     #[allow(clippy::too_many_lines, reason = "it is a table with one entry for each condition")]
     fn describe(self) -> Problem {
+        let quoted = quote_for_hint(self.named_volume());
         match self {
             Self::LostWithMember { volume } => problem(
                 Reason::OwnerUnreachable,
                 format!("{volume}: its member has left the cluster, and it is not replicated"),
-                steps!["run `raptor volume create {volume} --node NAME` to start with an empty volume"],
+                steps![
+                    "run `raptor volume create {quoted} --node NAME` to start with an empty volume, or with \
+                     the files that this member has"
+                ],
             ),
             Self::OwnerUnreachable { description, volume, owner, recovery, fails_over } => {
                 owner_unreachable(description, volume, owner, recovery, fails_over)
@@ -227,22 +267,24 @@ impl VolumeCondition<'_> {
             Self::Missing { volume, owner, copy: Some(copy), .. } => problem(
                 Reason::VolumeMissing,
                 format!("{volume} is missing on {owner}. {copy}"),
-                steps!["run `raptor volume recover {volume}` to restore that copy, without the later writes"],
+                steps!["run `raptor volume recover {quoted}` to restore that copy, without the later writes"],
             )
-            .with_suggested_command(&format!("volume recover {volume}")),
+            .with_suggested_command(&format!("volume recover {quoted}")),
             Self::Missing { volume, owner, are_all_reachable: false, .. } => problem(
                 Reason::VolumeMissing,
                 format!("{volume} is missing on {owner}, and no reachable member has a copy"),
                 steps![
                     "bring back the unreachable members, which may have a copy",
-                    "otherwise run `raptor volume create {volume}` to start with an empty volume",
+                    "otherwise run `raptor volume create {quoted}` to start with an empty volume",
                 ],
             ),
             Self::Missing { volume, owner, .. } => problem(
                 Reason::VolumeMissing,
                 format!("{volume} is missing on {owner}, and has no copy"),
-                steps!["run `raptor volume create {volume}` to start with an empty volume"],
+                steps!["run `raptor volume create {quoted}` to start with an empty volume"],
             ),
+            Self::HostDirectoryMissing { volume, owner, copy } => host_directory_missing(volume, owner, copy),
+            Self::Excluded { volume, reason } => excluded(volume, reason),
             Self::LeftOut { volume, owner, reason, standby } => left_out(volume, owner, reason, standby),
             Self::CopyBehind { volumes, standby, age, obstacle, is_late } => {
                 copy_behind(volumes, standby, age, obstacle).into_warning_if(!is_late)
@@ -267,7 +309,7 @@ impl VolumeCondition<'_> {
                 let message = format!("{volume}: {target} has a copy from {time}, newer than that of any member");
                 let target = quote_for_hint(target);
                 let remedy = steps![
-                    "if its owner will not return, `raptor volume recover {volume} --from {target}` continues \
+                    "if its owner will not return, `raptor volume recover {quoted} --from {target}` continues \
                      from the backup of {time}, without the later writes"
                 ];
                 problem(Reason::BackupIsNewer, message, remedy).into_warning()
@@ -279,10 +321,10 @@ impl VolumeCondition<'_> {
                 steps!["check the disk there", "run `raptor volume check` to verify the snapshots again"],
             )
             .into_warning(),
-            Self::SnapshotDamaged { snapshot: NamedSnapshot { name, volume, volumes }, holder } => problem(
+            Self::SnapshotDamaged { snapshot: NamedSnapshot { name, volumes, .. }, holder } => problem(
                 Reason::SnapshotDamaged,
                 format!("{}: the snapshot {name} on {holder} is damaged", abridged_list(volumes, NAMES_MAX)),
-                steps!["a restore recovers the undamaged data", "run `raptor volume forget {volume} {name}` to delete it"],
+                steps!["a restore recovers the undamaged data", "run `raptor volume forget {quoted} {name}` to delete it"],
             ),
             Self::ForkKept { fork: NamedSnapshot { name, volume, volumes }, owner } => problem(
                 Reason::ForkKept,
@@ -290,10 +332,10 @@ impl VolumeCondition<'_> {
                 unpacking_remedy(name, volume, volumes)
                     .then("with `--all` instead of `--as NEW`, the fork replaces the app's current data"),
             ),
-            Self::ForkRestored { fork: NamedSnapshot { name, volume, volumes } } => problem(
+            Self::ForkRestored { fork: NamedSnapshot { name, volumes, .. } } => problem(
                 Reason::ForkRestored,
                 format!("{}: {name} has been restored, and is still stored", abridged_list(volumes, NAMES_MAX)),
-                steps!["run `raptor volume forget {volume} {name}` to delete it"],
+                steps!["run `raptor volume forget {quoted} {name}` to delete it"],
             )
             .into_warning(),
             Self::ForkNotSaved { app, member, cause } => problem(
@@ -337,11 +379,11 @@ impl VolumeCondition<'_> {
                 format!("{volumes}: there is a problem with the lease of {owner}: {cause}"),
                 steps!["raptor keeps retrying"],
             ),
-            Self::LeaseExpired { volumes, first_volume, owner, grantors } => problem(
+            Self::LeaseExpired { volumes, owner, grantors, .. } => problem(
                 Reason::LeaseExpired,
                 format!("{volumes}: {owner} has stopped its tasks with data: it gets no lease from {grantors}"),
                 steps![
-                    "if the missing members will not return, run `raptor volume recover {first_volume}` to \
+                    "if the missing members will not return, run `raptor volume recover {quoted}` to \
                      continue with the data on {owner}"
                 ],
             ),
@@ -353,6 +395,12 @@ impl VolumeCondition<'_> {
                 Reason::WitnessBesideOwner,
                 format!("{volumes} cannot fail over if the owner's host fails, because the witness runs there too"),
                 steps!["add a full member on a third host"],
+            )
+            .into_warning(),
+            Self::ColdStandby { volumes, standby, cause } => problem(
+                Reason::ColdStandby,
+                format!("{volumes}: a failover would be slow, because {standby} has no unpacked copy: {cause}"),
+                steps!["make sure that {standby} has free space for the volumes, in addition to their snapshots"],
             )
             .into_warning(),
         }
@@ -371,6 +419,7 @@ fn owner_unreachable(
     recovery: Recovery<'_>,
     fails_over: bool,
 ) -> Problem {
+    let quoted = quote_for_hint(volume);
     let mut remedy = Remedy::default();
     let mut condition = owner.map_or_default(|owner| format!("if {owner} will not return, "));
     if fails_over {
@@ -379,10 +428,10 @@ fn owner_unreachable(
     }
 
     let create = format!(
-        "run `raptor volume create {volume} --node NAME` to start with an empty volume, or with the old files \
+        "run `raptor volume create {quoted} --node NAME` to start with an empty volume, or with the old files \
          if that member has any"
     );
-    let command = format!("volume recover {volume}");
+    let command = format!("volume recover {quoted}");
     let remedy = remedy.then(match recovery {
         Recovery::FromCopy(time) => steps![
             "{condition}run `raptor {command}` to continue from the copy of {time}, without the later writes"
@@ -402,7 +451,42 @@ fn owner_unreachable(
     problem.with_suggested_command(&command)
 }
 
+fn host_directory_missing(volume: &str, owner: &str, copy: Option<&str>) -> Problem {
+    let quoted = quote_for_hint(volume);
+    let mut message = format!("{volume} on {owner} is missing, empty or not fully mounted");
+    let mut remedy = steps!["mount its disk, or put the files back"];
+    if let Some(copy) = copy {
+        message = format!("{message}. {copy}");
+        remedy = remedy.then(steps!["run `raptor volume recover {quoted}` to restore that copy"]);
+    }
+    let accept = steps![
+        "run `raptor volume create {quoted} --node {owner}` if the directory is right as it is"
+    ];
+    problem(Reason::VolumeMissing, message, remedy.then(accept))
+}
+
+fn excluded(volume: &str, reason: Exclusion) -> Problem {
+    let remedy = match reason {
+        Exclusion::NeedsConsent => first_copy_remedy(volume),
+        _ => steps![
+            "use a plain volume or a host directory that only one member has, which raptor copies",
+            "otherwise back it up yourself, and set `copies: 0` in its `x-raptor`",
+        ],
+    };
+    let message = format!("{volume} has no copy and no backup ({reason})");
+    problem(Reason::VolumeNotCopied, message, remedy)
+}
+
+fn first_copy_remedy(volume: &str) -> Remedy {
+    let quoted = quote_for_hint(volume);
+    steps![
+        "run `raptor volume snapshot {quoted}` to copy it from now on",
+        "set `copies: 0` in its `x-raptor` to do without a copy",
+    ]
+}
+
 fn left_out(volume: &str, owner: &str, reason: &OmissionReason, standby: Option<&str>) -> Problem {
+    let quoted = quote_for_hint(volume);
     let not_copied = |cause: &str, remedy| {
         problem(Reason::VolumeNotCopied, format!("{volume} is not copied: {cause}"), remedy)
     };
@@ -411,16 +495,11 @@ fn left_out(volume: &str, owner: &str, reason: &OmissionReason, standby: Option<
         OmissionReason::PathMissing => not_copied(
             &reason.to_string(),
             steps![
-                "run `raptor volume restore {volume} --at latest` to restore it",
+                "run `raptor volume restore {quoted} --at latest` to restore it",
                 "to start empty, create the path again on {owner}",
             ],
         ),
-        OmissionReason::TooLarge => not_copied(
-            "it is larger than 10 GB",
-            steps![
-                "set `copies: 1` in its `x-raptor` to copy it anyway, or `copies: 0` to turn replication off"
-            ],
-        ),
+        OmissionReason::TooLarge => not_copied(&reason.to_string(), first_copy_remedy(volume)),
         OmissionReason::Unreadable => {
             let cause = format!("the agent of {owner} is not root");
             not_copied(&cause, steps!["run raptor as root there, or set `copies: 0`"])
@@ -435,7 +514,8 @@ fn left_out(volume: &str, owner: &str, reason: &OmissionReason, standby: Option<
             );
             let remedy = steps![
                 "free up space there (`raptor volume forget` deletes a snapshot), link `snapshots` in its raptor \
-                 home to a larger disk, or add a member"
+                 home to a larger disk, or add a member",
+                "set `copies: 0` in its `x-raptor` to do without a copy",
             ];
             not_copied(&cause, remedy)
         }
@@ -500,8 +580,9 @@ fn copy_or_discard(volume: &str, member: &Name) -> Remedy {
 /// Explains how to unpack the fork `name` and then delete it. The commands name `volume`, which is
 /// one of the fork's `volumes`.
 pub(super) fn unpacking_remedy(name: &str, volume: &str, volumes: &[String]) -> Remedy {
-    let unpack = format!("`raptor volume restore {volume} --at {name} --as NEW`");
-    let forget = format!("`raptor volume forget {volume} {name}`");
+    let quoted = quote_for_hint(volume);
+    let unpack = format!("`raptor volume restore {quoted} --at {name} --as NEW`");
+    let forget = format!("`raptor volume forget {quoted} {name}`");
     let others: Vec<&str> =
         volumes.iter().map(String::as_str).filter(|other| *other != volume).collect();
     if others.is_empty() {

@@ -278,7 +278,7 @@ pub fn removal_changes(
     changes.extend(history.preserve_unnamed_volumes());
 
     for key in record.owners.keys() {
-        let is_empty = !filled.contains(&data_name(app, key));
+        let is_empty = !filled.contains(&data_name(app, record, key));
         if !outlives_app(apps, app, key, is_empty) {
             changes.extend(history.end_ownership(key));
         }

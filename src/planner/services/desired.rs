@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::services::failover::needs_lease;
+use crate::services::host_directories::{has_owner, is_managed};
 use crate::services::plan::{
     Condition, HostResource, JobKind, ServiceDependency, ServiceTarget, VolumesFrom,
 };
@@ -312,10 +313,13 @@ fn unnamed_volumes(
     slots
 }
 
-/// Returns the members that lack an absolute path which `service` mounts.
+/// Returns the members that lack an absolute path which `service` mounts. A host directory with an
+/// owner does not count, because raptor can bring it to any member.
 fn members_lacking_paths(app: &AppRecord, service: &ServiceSpec) -> BTreeSet<NodeId> {
     let paths = service.mounts.iter().filter_map(|mount| match &mount.source {
-        MountSource::HostPath { path } => app.ownership.host_paths.get(path),
+        MountSource::HostPath { path } if !has_owner(app, path) => {
+            app.ownership.host_paths.get(path)
+        }
         _ => None,
     });
     paths.flat_map(|path| &path.lacking).copied().collect()
@@ -459,9 +463,9 @@ fn binds(
         }
 
         let now = spec.services.values().flat_map(|other| written_ownership_keys(spec, other));
-        // An absolute path that is no longer written binds nothing: each deploy asks which members
-        // have it.
-        let earlier = app.owners.keys().filter(|key| key.is_project_path()).cloned();
+        // An original host directory that is no longer written binds nothing: each deploy asks which
+        // members have it.
+        let earlier = app.owners.keys().filter(|key| is_managed(app, key)).cloned();
         binds.extend(now.chain(earlier).filter(|written| written.overlaps(&key)));
     }
 

@@ -24,6 +24,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::machines::ADOPTED_COMPUTE_TYPE;
 use crate::services::forks::leftovers;
+use crate::services::host_directories::{has_copies_in_history, is_managed, is_original};
 use crate::services::plan::{DataMove, MovePlan};
 use crate::services::replication::{latest_copy, split_by_path, volume_groups};
 use crate::services::volumes::{
@@ -259,7 +260,7 @@ impl Departure {
             let is_added = self.machines.values().any(|machine| {
                 machine.node == Some(*owner) && machine.compute_type == ADOPTED_COMPUTE_TYPE
             });
-            data_name(app, key) == volume
+            data_name(app, record, key) == volume
                 && self.has_original(*owner, volume)
                 && (self.stays(*owner) || is_added)
         })
@@ -345,17 +346,17 @@ impl Departure {
 fn kept_volumes(app: &AppName, record: &AppRecord) -> Vec<AppVolume> {
     let mounted = volumes_of(app, record);
     let is_kept = |key: &DataKey| {
-        key.can_have_snapshots()
-            && !mounted.iter().any(|volume| volume.ownership_keys.contains(key))
+        is_managed(record, key) && !mounted.iter().any(|volume| volume.ownership_keys.contains(key))
     };
 
     let volume = |(key, owner): (&DataKey, &NodeId)| AppVolume {
         app: app.to_owned(),
         services: Vec::new(),
         key: String::new(),
-        name: data_name(app, key),
+        name: data_name(app, record, key),
         is_docker_volume: false,
         is_external: false,
+        is_original: false,
         node: Some(*owner),
         ownership_keys: [key.clone()].into(),
     };
@@ -431,8 +432,10 @@ impl<'a> LeavingMember<'a> {
         if !self.is_reachable() {
             return LossReason::Unreachable;
         }
-        if DataKey::from(name).is_host_path() {
-            return unmovable("it is a directory on the host");
+        if is_original(record, name) {
+            return unmovable(
+                "it is a directory on the host, which only `raptor service move` takes elsewhere",
+            );
         }
         if record.unreadable.is_some() {
             return unmovable("this version of raptor cannot read its app");
@@ -487,11 +490,12 @@ impl<'a> LeavingMember<'a> {
                 let Some(last) = history.last_generation_owned_by(self.node) else { continue };
                 let is_former_owner =
                     history.current().is_some_and(|current| current.owner != self.node);
-                if !is_former_owner || key.is_host_path() {
+                // An original that has never had a copy is protected by the machine's record.
+                let name = data_name(app, record, key);
+                if !is_former_owner || !has_copies_in_history(record, key) {
                     continue;
                 }
 
-                let name = data_name(app, key);
                 // If the history ended here, the next owner did not start from these files.
                 let has_files = !last.is_end()
                     && (unused.remove(&name).is_some()

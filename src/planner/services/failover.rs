@@ -1,6 +1,7 @@
 //! Decides which apps fail over automatically, and when. The [`lease`] makes that safe.
 
 pub mod lease;
+pub mod warm;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

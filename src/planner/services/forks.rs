@@ -14,6 +14,7 @@ use raptor_model::{
 };
 
 use crate::problems::volumes::VolumeCondition;
+use crate::services::host_directories::has_copies_in_history;
 use crate::services::replication::volume_groups;
 use crate::services::volumes::{
     AppVolume, app_data_locations, data_name, histories_of, volumes_of,
@@ -42,12 +43,12 @@ pub fn leftovers<'a>(app: &'a AppName, record: &'a AppRecord) -> Vec<Leftover<'a
     let mut found = Vec::new();
     for (key, history) in &record.data.histories {
         let Some(current) = history.current() else { continue };
-        if history.generations.len() == 1 || !key.can_have_snapshots() {
+        if history.generations.len() == 1 || !has_copies_in_history(record, key) {
             continue;
         }
 
         // A member has only one volume of a name, which holds the files of its last generation.
-        let name = data_name(app, key);
+        let name = data_name(app, record, key);
         let mut former_owners: BTreeSet<NodeId> =
             history.generations.values().map(|generation| generation.owner).collect();
         former_owners.remove(&current.owner);
@@ -118,7 +119,7 @@ fn forked_volumes(app: &AppName, record: &AppRecord) -> Vec<ForkedVolume> {
                 && history.last_generation_owned_by(generation.owner) == Some(generation)
             {
                 found.push(ForkedVolume {
-                    name: data_name(app, key),
+                    name: data_name(app, record, key),
                     former_owner: generation.owner,
                     holder,
                 });
@@ -296,7 +297,7 @@ pub fn lost_fork_problems(
 pub fn is_fork_restored(app: &AppName, record: &AppRecord, fork: &Snapshot) -> bool {
     fork.volumes.keys().all(|volume| {
         let keys: Vec<&DataKey> =
-            record.owners.keys().filter(|key| data_name(app, key) == *volume).collect();
+            record.owners.keys().filter(|key| data_name(app, record, key) == *volume).collect();
         !keys.is_empty() && keys.iter().all(|key| record.data.continues_fork(key, &fork.name))
     })
 }

@@ -128,6 +128,7 @@ mod tests {
                     previous_owner: None,
                     origin: DataOrigin::Unrelated,
                     app_removed_at: None,
+                    stored_in: None,
                 };
                 let history = data.histories.entry((*name).into()).or_default();
                 history.generations.insert(generation.id(), generation);

@@ -18,6 +18,7 @@ use crate::app_fields::OwnershipFields;
 use crate::fields;
 use crate::services::deploy;
 use crate::services::forks::leftovers;
+use crate::services::host_directories::stored_in;
 use crate::services::replication::{snapshot_origin, volume_group};
 use crate::services::restore::{RestoreMode, RestoreVolumes};
 use crate::services::survey::DataPlan;
@@ -39,18 +40,37 @@ impl HistoryChangeBuilder<'_> {
         if self.record.owners.get(key) == Some(&owner) {
             return None;
         }
-        Some(self.add_generation(key, owner, DataOrigin::Unrelated))
+        Some(self.use_own_files(key, owner))
+    }
+
+    /// Returns the change that makes the files which `owner` has under the name `key` the current
+    /// data. For a host path, those are the files at that path, and not a stored copy.
+    pub fn use_own_files(self, key: &DataKey, owner: NodeId) -> FieldChange {
+        self.write_generation(key, owner, DataOrigin::Unrelated, None)
     }
 
     /// Returns the change that starts a new ownership period (generation) of the volume `key` on
     /// `owner`, even if that member already owns the volume.
     ///
     /// If the volume's history has ended, `origin` is replaced by [`DataOrigin::Recreated`].
-    pub fn add_generation(
+    pub fn add_generation(self, key: &DataKey, owner: NodeId, origin: DataOrigin) -> FieldChange {
+        // A host directory that arrives on another member never goes to that member's own path.
+        let stays = self.record.owners.get(key) == Some(&owner)
+            || matches!(origin, DataOrigin::SameVolume { .. });
+        let directory = if stays {
+            stored_in(self.record, key).map(str::to_owned)
+        } else {
+            key.is_host_path().then(|| data_name(self.app, self.record, key))
+        };
+        self.write_generation(key, owner, origin, directory)
+    }
+
+    fn write_generation(
         self,
         key: &DataKey,
         owner: NodeId,
         mut origin: DataOrigin,
+        stored_in: Option<String>,
     ) -> FieldChange {
         if self.record.volume_generation(key).is_some_and(Generation::is_end) {
             origin = DataOrigin::Recreated { parent: self.current_generation_id(key) };
@@ -71,7 +91,8 @@ impl HistoryChangeBuilder<'_> {
         }
 
         let app_removed_at = self.record.data.app_removed_at;
-        let generation = Generation { epoch, owner, previous_owner, origin, app_removed_at };
+        let generation =
+            Generation { epoch, owner, previous_owner, origin, app_removed_at, stored_in };
         self.set(&["histories", key.as_str(), "generations", &generation.id()], json!(generation))
     }
 
@@ -201,7 +222,7 @@ impl HistoryChangeBuilder<'_> {
     /// `key` on `owner`. The paths of a project directory share their snapshots, so they also share
     /// one sequence of epochs.
     fn next_epoch(self, key: &DataKey, owner: NodeId) -> u64 {
-        let name = data_name(self.app, key);
+        let name = data_name(self.app, self.record, key);
         let histories = histories_of(self.app, self.record, &name);
         let latest: Vec<&Generation> = histories.filter_map(VolumeHistory::current).collect();
 
@@ -267,7 +288,9 @@ impl<'a> KeptVolume<'a> {
             return found;
         }
         for (app, record) in apps {
-            for key in record.data.histories.keys().filter(|key| data_name(app, key) == name) {
+            for key in
+                record.data.histories.keys().filter(|key| data_name(app, record, key) == name)
+            {
                 let owner = record.owners.get(key).copied();
                 found.push(Self { history: HistoryChangeBuilder { app, record }, key, owner });
             }
@@ -317,7 +340,10 @@ pub fn restore_changes(
         for (app, record) in apps {
             for (key, owner) in &record.owners {
                 let is_selected = volume.keys.is_empty() || volume.keys.contains(key);
-                if is_selected && *owner == restore.node && data_name(app, key) == volume.name {
+                if is_selected
+                    && *owner == restore.node
+                    && data_name(app, record, key) == volume.name
+                {
                     changes.extend(
                         HistoryChangeBuilder { app, record }.set_restored_fork(key, snapshot),
                     );
@@ -387,7 +413,7 @@ impl DeletedVolume<'_> {
             }
 
             for (key, history) in &record.data.histories {
-                if data_name(app, key) == name
+                if data_name(app, record, key) == name
                     && let Some(generation) = history.last_generation_owned_by(node)
                     && let Some(check) = history.valid_fork_check(generation)
                     && (check.is_partial || check.fork_holder.is_some())
@@ -398,7 +424,7 @@ impl DeletedVolume<'_> {
             }
 
             for (key, owner) in &record.owners {
-                if *owner == node && data_name(app, key) == name {
+                if *owner == node && data_name(app, record, key) == name {
                     changes.extend(writer.end_ownership(key));
                     changes
                         .push(OwnershipFields(app).unnamed_volumes().entry(key.as_str()).unset());
@@ -415,7 +441,7 @@ impl DeletedVolume<'_> {
             }
 
             for (key, owners) in &record.ownership.global_volumes {
-                if owners.contains(&node) && data_name(app, key) == name {
+                if owners.contains(&node) && data_name(app, record, key) == name {
                     let mut others = owners.clone();
                     others.remove(&node);
                     changes.push(OwnershipFields(app).global_volumes().entry(key).set(&others));

@@ -37,7 +37,7 @@ use crate::services::plan::rollout::{Rollout, next_retirement_step};
 use crate::services::plan::task_index::TaskIndex;
 
 pub use drain::{DrainForecast, forecast_drain};
-pub use dry_run::dry_run;
+pub use dry_run::{PlannedCopy, dry_run, plan_copies};
 pub use moves::{DataMove, MovePlan, MovePlanner};
 pub use one_off::{OneOffError, place_one_off};
 pub use placement::{

@@ -1,6 +1,7 @@
 //! Plans the replication of volumes: which volumes are copied, which snapshots are kept, how well
 //! each volume is protected, and what a recovery does.
 
+mod coverage;
 mod handover;
 mod kept;
 mod project_paths;
@@ -15,13 +16,16 @@ mod workers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raptor_model::service::{MountSource, Replicas};
 use raptor_model::snapshot::{RepositoryReport, Snapshot, SnapshotPolicy};
 use raptor_model::volume_history::{Generation, VolumeHistory};
-use raptor_model::{AppName, AppRecord, AppRecords, AppSpec, DataKey, NodeId, ServiceName};
+use raptor_model::{AppName, AppRecord, AppRecords, DataKey, NodeId, ServiceName};
 
-use crate::services::volumes::{AppVolume, histories_of, project_volume_name, volumes_of};
+use crate::services::volumes::{AppVolume, histories_of, volumes_of};
 
+pub use coverage::{
+    Exclusion, copy_exclusions, copy_exclusions_by_name, copy_policy, first_copy_size_max,
+    grown_volumes, is_copied_at_any_size, volume_exclusion,
+};
 pub(crate) use handover::unique_snapshots;
 pub use handover::{history_destinations, merge_history, missing_snapshots};
 pub use kept::{
@@ -109,84 +113,6 @@ impl VolumeGroup {
     }
 }
 
-/// Returns the copy policy of the volume `key`, completed with the app's defaults.
-///
-/// `key` is empty for a volume that the Compose file does not declare.
-fn policy_in(spec: &AppSpec, key: &str) -> SnapshotPolicy {
-    let declared = |key: &str| spec.copy_policies.get(key).copied().unwrap_or_default();
-    declared(key).or(declared(""))
-}
-
-/// Returns the first of the app's current revisions that declares `volume`. A volume that has no
-/// key in the Compose file matches any revision.
-fn declaring_spec<'a>(record: &'a AppRecord, volume: &AppVolume) -> Option<&'a AppSpec> {
-    record
-        .current_specs()
-        .find(|spec| volume.key.is_empty() || spec.volumes.contains_key(&volume.key))
-}
-
-/// Returns the copy policy of `volume`, or the default policy if no current revision declares the
-/// volume.
-pub fn copy_policy(record: &AppRecord, volume: &AppVolume) -> SnapshotPolicy {
-    declaring_spec(record, volume).map_or_default(|spec| policy_in(spec, &volume.key))
-}
-
-/// The reason that [`exclusion_reason`] gives for a volume whose replication the user has switched
-/// off.
-const SWITCHED_OFF: &str = "`copies: 0`";
-
-/// Returns why the volume `key` is not replicated, or `None` if it is replicated.
-fn exclusion_reason(spec: &AppSpec, key: &str) -> Option<&'static str> {
-    match spec.volumes.get(key) {
-        Some(volume) if volume.external => Some("external"),
-        Some(volume) if volume.driver.is_some() || !volume.driver_options.is_empty() => {
-            Some("it has a driver or driver options")
-        }
-        _ if policy_in(spec, key).copies == Some(0) => Some(SWITCHED_OFF),
-        _ => None,
-    }
-}
-
-/// Returns why raptor can neither copy nor move `volume`, whatever its copy policy says. Returns
-/// `None` if raptor can.
-pub(super) fn unmanaged_reason(record: &AppRecord, volume: &AppVolume) -> Option<&'static str> {
-    exclusion_reason(declaring_spec(record, volume)?, &volume.key)
-        .filter(|reason| *reason != SWITCHED_OFF)
-}
-
-fn is_copied(record: &AppRecord, volume: &AppVolume) -> bool {
-    !volume.ownership_keys.is_empty()
-        && declaring_spec(record, volume)
-            .is_some_and(|spec| exclusion_reason(spec, &volume.key).is_none())
-}
-
-/// Lists the volumes and written paths of a Compose file by name.
-///
-/// The value is the reason why the data is not replicated, or `None` if it is replicated.
-pub fn copy_exclusions_by_name(spec: &AppSpec) -> BTreeMap<String, Option<&'static str>> {
-    let mut data = BTreeMap::new();
-    for (name, service) in &spec.services {
-        for mount in &service.mounts {
-            let (name, mut reason) = match &mount.source {
-                MountSource::Volume { name: key, .. } if !key.is_empty() => {
-                    (spec.volume_name(key), exclusion_reason(spec, key))
-                }
-                _ if !mount.is_local_data() => continue,
-                MountSource::HostPath { path } => (path.clone(), Some("a directory on the host")),
-                MountSource::Project { .. } => {
-                    (project_volume_name(&spec.name), exclusion_reason(spec, ""))
-                }
-                _ => (format!("{} of {name}", mount.target), exclusion_reason(spec, "")),
-            };
-            if reason.is_none() && service.replicas == Replicas::Global {
-                reason = Some("of a global service");
-            }
-            data.insert(name, reason);
-        }
-    }
-    data
-}
-
 /// Groups the replicated volumes of an app by their owner. Volumes that have no owner yet are left
 /// out.
 pub fn volume_groups(app: &AppName, record: &AppRecord) -> Vec<VolumeGroup> {
@@ -195,7 +121,9 @@ pub fn volume_groups(app: &AppName, record: &AppRecord) -> Vec<VolumeGroup> {
     }
 
     let mut groups = BTreeMap::new();
-    for volume in volumes_of(app, record).into_iter().filter(|volume| is_copied(record, volume)) {
+    for volume in
+        volumes_of(app, record).into_iter().filter(|volume| coverage::is_copied(record, volume))
+    {
         let Some(owner) = volume.node else { continue };
         let group = groups.entry(owner).or_insert_with(|| VolumeGroup::empty(app, owner));
         group.policies.push(copy_policy(record, &volume));

@@ -52,7 +52,7 @@ pub enum RestoreMode {
 }
 
 /// One volume to restore, and the snapshot from which to restore it.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeRestore {
     /// The volume's name on the member where it is restored.
     pub name: String,

@@ -12,6 +12,8 @@ mod writers;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raptor_model::display::format_bytes;
+use raptor_model::host_directory::is_named_like_socket;
 use raptor_model::manifest::{ProjectPath, project_paths};
 use raptor_model::service::{Mount, MountSource, Replicas, Runtime, paths_overlap};
 use raptor_model::{
@@ -21,6 +23,7 @@ use raptor_model::{
 use serde::{Deserialize, Serialize};
 
 use crate::services::desired::{mounted_data, written_ownership_keys};
+use crate::services::failover::configured_failover_ms;
 
 pub use continuity::missing_data_after_rollback;
 pub use host::{HostFirewall, PortBinding};
@@ -50,6 +53,8 @@ pub struct Survey {
     /// The project directories in which the members look for writes of services. See
     /// [`Inventory::written_directories`].
     pub compared_paths: BTreeSet<String>,
+    /// The entries of `data` whose size the plan needs.
+    pub measured: BTreeSet<String>,
 }
 
 /// The kind of storage behind a mount, which tells a member where to look for the data.
@@ -131,6 +136,30 @@ pub struct Inventory {
     /// True while Compose's containers are stopped for a takeover that is neither accepted nor
     /// undone.
     pub is_taking_over: bool,
+    /// The sizes of those of [`Survey::measured`] that the member has.
+    pub sizes: BTreeMap<String, DataSize>,
+    /// The host paths in [`Self::found`] that are on a network file system, or are sockets or devices.
+    pub foreign_paths: BTreeSet<String>,
+    /// The bytes that snapshots may still use on the member, or `None` if that is unknown.
+    pub snapshot_space: Option<u64>,
+    /// The bytes that unpacked copies of volumes may still use, or `None` if that is unknown.
+    pub volume_space: Option<u64>,
+}
+
+/// The size of a volume or path, as far as a member could measure it in time.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DataSize {
+    /// The total size of the files that were counted.
+    pub bytes: u64,
+    /// Whether some files were not counted.
+    pub is_lower_bound: bool,
+}
+
+impl std::fmt::Display for DataSize {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let bound = if self.is_lower_bound { "at least " } else { "" };
+        write!(formatter, "{bound}{}", format_bytes(self.bytes))
+    }
 }
 
 /// The outcome of a member's attempt to inspect its Docker engine for a survey.
@@ -229,11 +258,22 @@ impl Survey {
     /// project to take over.
     pub fn new(spec: &AppSpec, record: &AppRecord) -> Self {
         let mut data_uses = data_uses(spec, record);
-        data_uses.retain(|_, data_use| data_use.is_new || data_use.kind == DataKind::HostPath);
+        let good = record.last_good.as_ref().and_then(|good| record.spec(good));
+        // The standby then needs space for all data, and not only for new data.
+        let begins_failover = configured_failover_ms(spec).is_some()
+            && good.and_then(configured_failover_ms).is_none();
+        let is_measured =
+            |data_use: &DataUse<'_>| data_use.is_written && (data_use.is_new || begins_failover);
+        data_uses.retain(|_, data_use| {
+            data_use.is_new || data_use.kind == DataKind::HostPath || is_measured(data_use)
+        });
+        let measured = data_uses.iter().filter(|(_, data_use)| is_measured(data_use));
+        let measured: BTreeSet<String> = measured.map(|(key, _)| key.to_string()).collect();
+
         let has_containers = spec.services.values().any(is_container);
         let is_needed = data_uses.values().any(|data_use| data_use.is_new)
+            || !measured.is_empty()
             || (has_containers && record.last_good.is_none());
-        let good = record.last_good.as_ref().and_then(|good| record.spec(good));
         let reads_new_path = read_paths(spec).any(|(_, new)| {
             good.into_iter().flat_map(read_paths).all(|(_, old)| old.path != new.path)
         });
@@ -246,6 +286,7 @@ impl Survey {
                 .collect(),
             is_needed: is_needed || reads_new_path,
             asks_engines: is_needed && has_containers,
+            measured,
             ..Self::default()
         }
     }
@@ -419,6 +460,14 @@ pub fn plan_data(input: &DataPlanInput<'_>) -> DataPlan {
         places::plan_data_owner(input, key, data_use, taken, &mut plan);
     }
     host::check_engines(input, &mut plan);
+    for path in
+        input.spec.copy_policies.keys().filter(|key| DataKey::from(key.as_str()).is_project_path())
+    {
+        plan.refusals.push(format!(
+            "{path} cannot have its own `x-raptor`, because all relative paths are in one volume: \
+             use `x-raptor.volumes` at the top of the file"
+        ));
+    }
     plan.former_app = renaming::find_former_app(input);
     plan.shared_writes = writers::shared_writes_after_deploy(input.record, input.spec);
     plan
@@ -566,8 +615,7 @@ fn is_container(service: &ServiceSpec) -> bool {
 /// Creating a directory at such a path would keep the real file from appearing.
 fn is_socket_or_device(path: &str) -> bool {
     let is_of_kernel = ["/dev/", "/proc/", "/sys/"].iter().any(|prefix| path.starts_with(prefix));
-    (is_of_kernel && !path.starts_with("/dev/shm/"))
-        || matches!(path.rsplit(['.', '_']).next(), Some("sock" | "socket"))
+    (is_of_kernel && !path.starts_with("/dev/shm/")) || is_named_like_socket(path)
 }
 
 /// Returns the first of the `members` on each host.

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use data_encoding::HEXLOWER;
+use raptor_model::host_directory::storage_name;
 use raptor_model::manifest::project_paths;
 use raptor_model::service::{Mount, MountSource, Replicas, Runtime, VolumeSpec, paths_overlap};
 use raptor_model::shell::quote_for_hint;
@@ -16,12 +17,17 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use crate::services::desired::{mounted_data, owning_service};
+use crate::services::host_directories::{
+    binding_owners, directory_name, is_managed, is_original, written_host_paths,
+};
 
 /// The maximum length of the readable part of an unnamed volume's generated name.
 const READABLE_LENGTH_MAX: usize = 80;
 
 /// The length of the digest at the end of an unnamed volume's generated name.
 const NAME_DIGEST_BYTES: usize = 6;
+
+const STAGED_SUFFIX: &str = ".raptor-unpacking";
 
 /// A volume that an app mounts, on one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,16 +36,19 @@ pub struct AppVolume {
     pub app: AppName,
     /// The services that mount the volume.
     pub services: Vec<ServiceName>,
-    /// The volume's key in the Compose file, or an empty string for an unnamed volume or the
-    /// project directory.
+    /// The volume's key in the Compose file, or an empty string for an unnamed volume, a host
+    /// directory or the project directory.
     pub key: String,
-    /// The volume's name on its member.
+    /// The volume's name on its member, or the path of a host directory.
     pub name: String,
     /// Whether this is a Docker volume, as opposed to a directory that raptor manages.
     pub is_docker_volume: bool,
     /// Whether the volume is declared `external`, so that it existed before the app and outlives
     /// it.
     pub is_external: bool,
+    /// Whether the files are an original [host directory](raptor_model::host_directory), at the path
+    /// in `name`.
+    pub is_original: bool,
     /// The member that has the volume, or `None` if the volume has no owner yet.
     pub node: Option<NodeId>,
     /// The keys under which the app records the owner. The project
@@ -58,18 +67,32 @@ pub fn project_volume_name(app: &AppName) -> String {
 ///
 /// Such a volume does not prevent the removal of its member, unless the document lists it as data.
 pub fn is_internal_volume(name: &str) -> bool {
-    [".raptor-unpacking", ".restoring", ".project"].iter().any(|suffix| name.ends_with(suffix))
+    [STAGED_SUFFIX, ".restoring", ".project"].iter().any(|suffix| name.ends_with(suffix))
+}
+
+/// Returns the name of the volume into which a snapshot of the volume `name` is unpacked.
+pub fn staged_volume_name(name: &str) -> String {
+    format!("{}{STAGED_SUFFIX}", storage_name(name))
+}
+
+/// Returns whether `name` comes from [`staged_volume_name`].
+pub fn is_staged_volume(name: &str) -> bool {
+    name.ends_with(STAGED_SUFFIX)
 }
 
 /// Returns the name of the marker volume that exists while a restore of the volume `name` is
 /// incomplete.
 pub fn restore_marker_name(name: &str) -> String {
-    format!("{name}.restoring")
+    format!("{}.restoring", storage_name(name))
 }
 
-/// Returns the volume name or the absolute path that `key` stands for.
-pub fn data_name(app: &AppName, key: &DataKey) -> String {
-    if key.is_project_path() { project_volume_name(app) } else { key.to_string() }
+/// Returns the name of the volume or host directory that has the data of `key`.
+pub fn data_name(app: &AppName, record: &AppRecord, key: &DataKey) -> String {
+    match key {
+        DataKey::ProjectPath(_) => project_volume_name(app),
+        DataKey::HostPath(_) => directory_name(record, key),
+        DataKey::Volume(_) | DataKey::ExclusiveService(_) => key.to_string(),
+    }
 }
 
 /// Returns the ownership keys of the named volumes that a service mounts, and of the paths that it
@@ -139,27 +162,30 @@ fn service_volumes(
     let unnamed =
         record.ownership.unnamed_volumes.iter().filter(|(_, volume)| volume.service == *name);
     let unnamed = unnamed.map(|(name, _)| DataKey::Volume(name.clone()));
-    let keyless = unnamed.chain(written.cloned()).map(|key| ("", key));
+    let host_paths = host_path_keys(record, service);
+    let keyless = unnamed.chain(written.cloned()).chain(host_paths).map(|key| ("", key));
     let named = service.mounts.iter().filter_map(Mount::volume);
 
     let mut found = Vec::new();
     for (key, recorded) in
         named.map(|key| (key, DataKey::Volume(spec.volume_name(key)))).chain(keyless)
     {
+        let volume_name = data_name(app, record, &recorded);
         let volume = AppVolume {
             app: app.to_owned(),
             services: vec![name.to_owned()],
             key: key.to_owned(),
-            name: data_name(app, &recorded),
-            is_docker_volume: service.runtime != Runtime::Process && !recorded.is_project_path(),
+            is_original: is_original(record, &volume_name),
+            name: volume_name,
+            is_docker_volume: service.runtime != Runtime::Process
+                && matches!(recorded, DataKey::Volume(_)),
             is_external: spec.volumes.get(key).is_some_and(|volume| volume.external),
             node: record.owners.get(&recorded).copied(),
             ownership_keys: BTreeSet::new(),
         };
-        if service.replicas == Replicas::Global
-            && let Some(nodes) = record.ownership.global_volumes.get(&recorded)
-        {
-            for node in nodes {
+        let nodes = record.ownership.global_volumes.get(&recorded);
+        if service.replicas == Replicas::Global && (nodes.is_some() || recorded.is_host_path()) {
+            for node in nodes.into_iter().flatten() {
                 found.push(AppVolume { node: Some(*node), ..volume.clone() });
             }
         } else {
@@ -167,6 +193,37 @@ fn service_volumes(
         }
     }
     found
+}
+
+/// Returns the recorded host paths that belong to the host directories which `service` writes, or
+/// reads while another service writes them.
+fn host_path_keys(record: &AppRecord, service: &ServiceSpec) -> Vec<DataKey> {
+    if service.replicas == Replicas::Global {
+        return written_host_paths(service).map(DataKey::from).collect();
+    }
+
+    let mut keys = Vec::new();
+    for mount in &service.mounts {
+        let MountSource::HostPath { path } = &mount.source else { continue };
+        let owned = binding_owners(record).into_keys().filter(DataKey::is_host_path);
+        keys.extend(owned.filter(|key| paths_overlap(&directory_name(record, key), path)));
+    }
+    keys
+}
+
+/// Returns the host directories with an owner that `service` mounts, in whole or in part.
+pub fn mounted_host_directories(
+    app: &AppName,
+    record: &AppRecord,
+    service: &ServiceSpec,
+) -> Vec<AppVolume> {
+    let keys = host_path_keys(record, service);
+    if keys.is_empty() {
+        return Vec::new();
+    }
+    let mut volumes = volumes_of(app, record);
+    volumes.retain(|volume| keys.iter().any(|key| volume.ownership_keys.contains(key)));
+    volumes
 }
 
 /// Returns the histories of the volume `name`. A project directory has a history for each written
@@ -177,7 +234,9 @@ pub fn histories_of<'a>(
     name: &'a str,
 ) -> impl Iterator<Item = &'a VolumeHistory> {
     let histories = record.data.histories.iter();
-    histories.filter(move |(key, _)| data_name(app, key) == name).map(|(_, history)| history)
+    histories
+        .filter(move |(key, _)| data_name(app, record, key) == name)
+        .map(|(_, history)| history)
 }
 
 /// The kind of data in a volume that no app uses.
@@ -217,7 +276,7 @@ pub fn classify_unused_volume(apps: &AppRecords, name: &str, node: NodeId) -> Op
 pub fn outlives_app(apps: &AppRecords, app: &AppName, key: &DataKey, is_empty: bool) -> bool {
     let Some(record) = apps.get(app) else { return false };
     let Some(current) = record.volume_generation(key) else { return false };
-    if !key.can_have_snapshots() {
+    if !is_managed(record, key) {
         return false;
     }
 
@@ -231,7 +290,10 @@ pub fn outlives_app(apps: &AppRecords, app: &AppName, key: &DataKey, is_empty: b
     if app_volumes(apps).iter().any(is_shared) {
         return false;
     }
-    if current.previous_owner.is_some() || record.data.predates_app_removal(key) {
+    if current.previous_owner.is_some()
+        || key.is_host_path()
+        || record.data.predates_app_removal(key)
+    {
         return true;
     }
 
@@ -257,10 +319,10 @@ pub fn outlives_app(apps: &AppRecords, app: &AppName, key: &DataKey, is_empty: b
 
 /// Returns the member and the name of each volume and written path that an app has or once had.
 pub fn app_data_locations(app: &AppName, record: &AppRecord) -> BTreeSet<(NodeId, String)> {
-    let pinned = record.owners.iter().filter(|(key, _)| !key.is_exclusive_service());
     let global = record.ownership.global_volumes.iter();
     let global = global.flat_map(|(key, nodes)| nodes.iter().map(move |node| (key, node)));
-    pinned.chain(global).map(|(key, node)| (*node, data_name(app, key))).collect()
+    let data = record.owners.iter().chain(global).filter(|(key, _)| key.can_have_snapshots());
+    data.map(|(key, node)| (*node, data_name(app, record, key))).collect()
 }
 
 /// Returns an app other than `app` that has data in a volume called `name` on `node`.

@@ -17,7 +17,7 @@ impl Fixture {
         let directory = self.root.path().join("media");
         fs::create_dir_all(&directory).unwrap();
         let mut request = self.request();
-        request.sources.push(SourceVolume { name: "media".into(), directory, size_max: None });
+        request.sources.push(SourceVolume::new("media", directory));
         request.space = Some(RepositorySpace { free_bytes, headroom_bytes: 0 });
         request.may_leave_out = true;
         request
@@ -147,7 +147,7 @@ fn holes_of_a_busy_file_are_not_counted_read_or_filled() {
 
     fixture
         .repository()
-        .unpack_over(Some(&first.id), &second.id, "db", &copy, PrivilegePolicy::Keep)
+        .unpack_over(Some(&first.id), &second.id, "db", &copy, PrivilegePolicy::Keep.into())
         .unwrap();
     let restored = File::open(copy.join("disk")).unwrap();
     for (offset, expected) in [(LENGTH / 2, [0; 3]), (LENGTH / 3, *b"new")] {

@@ -44,8 +44,10 @@ fn snapshot_of_a_worker_brings_no_setuid_program_and_no_device() {
     let id = forge(&fixture, nodes).id.to_hex();
 
     let copy = &fixture.volume;
-    let warnings =
-        fixture.repository().unpack_over(None, &id, "db", copy, PrivilegePolicy::Drop).unwrap();
+    let warnings = fixture
+        .repository()
+        .unpack_over(None, &id, "db", copy, PrivilegePolicy::Drop.into())
+        .unwrap();
 
     assert_eq!(warnings.len(), 2, "{warnings:?}");
     assert!(!copy.join("disk").exists());

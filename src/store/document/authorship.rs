@@ -17,7 +17,7 @@ use crate::document::{Document, Hlc};
 /// Everything below a matching path also matches.
 const ROUTINE: [&str; 9] = [
     "volumes * kept_snapshots",
-    "apps * nodes|slots|worker_slots|servers|unready|global_volumes|host_paths",
+    "apps * nodes|slots|worker_slots|servers|unready|global_volumes|host_paths|allowed_copies",
     "apps * standbys|grantors|outgoing_grantors|snapshot_holders|replicating_members|commanded_at",
     "apps * job_triggers|recorded_runs|observed_jobs|accepted|reaccepted|failed|moved|moves|restarts",
     "secrets * values * keys|recovery|exposed",

@@ -48,6 +48,8 @@ pub(crate) struct ClaimRequest {
     written: Vec<String>,
     /// The paths that any service of the task's revision writes. Those services may start later.
     written_by_app: Vec<String>,
+    /// The sources that raptor has chosen itself, because it stores their host directory.
+    pub(crate) stored_sources: BTreeSet<String>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -90,6 +92,7 @@ impl ClaimRequest {
             mounts,
             written,
             written_by_app: writable_paths_of_app(app),
+            stored_sources: BTreeSet::new(),
         })
     }
 
@@ -109,7 +112,9 @@ impl ClaimRequest {
         let mut paths = Vec::new();
         for mount in &self.mounts {
             let path = self.resolve(&mount.source, &known)?;
-            reject_path_into_volume(&mount.source, &path)?;
+            if !self.stored_sources.contains(&mount.source) {
+                reject_path_into_volume(&mount.source, &path)?;
+            }
             if self.leaves_submounts_writable(&mount.spec)
                 && is_host_path(&mount.source)
                 && !is_system_directory(&path.real.to_string_lossy())

@@ -8,10 +8,10 @@ use std::time::Duration;
 use raptor_api::error::format_error_chain;
 use raptor_model::AppSpec;
 use raptor_model::service::{Mount, Runtime};
-use raptor_runtime::TaskError;
 use raptor_sys::retry::{Backoff, retry_forever};
 use tokio::time::{Instant, sleep};
 
+use crate::tasks::host_directories::{find_stored_paths, redirect_mounts};
 use crate::tasks::known_task::KnownTask;
 use crate::tasks::nested_mounts::claims::MountClaims;
 use crate::tasks::nested_mounts::request::ClaimRequest;
@@ -54,7 +54,7 @@ impl TaskRunner {
     async fn claim_request(
         &self,
         revision: &Arc<AppSpec>,
-    ) -> Result<Option<ClaimRequest>, TaskError> {
+    ) -> Result<Option<ClaimRequest>, StartError> {
         let service = revision.services.get(self.id.service());
         let Some(service) = service.filter(|service| !service.mounts.is_empty()) else {
             return Ok(None);
@@ -77,9 +77,20 @@ impl TaskRunner {
             }
         }
 
+        let volumes = preparer.home.volumes_directory();
+        let record = self.record();
+        let services = revision.services.values();
+        let stored = find_stored_paths(&volumes, &record, self.context.me, services).await?;
+        if !stored.is_empty() {
+            for service in Arc::make_mut(&mut app).services.values_mut() {
+                redirect_mounts(service, &stored);
+            }
+        }
+
         let Some(mut request) = ClaimRequest::new(&preparer.home, &self.id, &app) else {
             return Ok(None);
         };
+        request.stored_sources = stored.into_values().map(|place| place.location).collect();
         request.is_read_only_recursive = runtime.is_read_only_recursive().await?;
         Ok(Some(request))
     }

@@ -10,7 +10,9 @@ use futures_util::future::join_all;
 use raptor_model::snapshot::{OmissionReason, OwnerReplicationReport};
 use raptor_model::time::backoff;
 use raptor_model::{AppName, AppRecord, AppRecords, NodeId};
-use raptor_planner::services::replication::{VolumeGroup, current_epoch, volume_group};
+use raptor_planner::services::replication::{
+    VolumeGroup, current_epoch, first_copy_size_max, volume_group,
+};
 use raptor_sys::clock::wall_clock;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout_at};
@@ -117,6 +119,8 @@ struct ScheduleBasis {
     epochs: Vec<(String, u64)>,
     interval: Duration,
     has_been_ready: bool,
+    /// The number of volumes whose first copy needs no consent, whatever their size.
+    unlimited: usize,
 }
 
 /// The next attempt at a snapshot.
@@ -237,6 +241,11 @@ impl AppSnapshotSchedule {
                 .collect(),
             interval: group.interval(),
             has_been_ready: record.last_good.is_some(),
+            unlimited: group
+                .volumes
+                .iter()
+                .filter(|volume| first_copy_size_max(record, volume).is_none())
+                .count(),
         });
         if self.basis != basis {
             self.basis = basis;

@@ -271,7 +271,7 @@ impl Repositories {
 
         // While an owner is unreachable, nobody knows whether its standby has a later copy.
         let stranded = record.owners.iter().filter(|(_, owner)| !reachable.contains(owner));
-        needed.extend(stranded.map(|(key, _)| data_name(&repository.app, key)));
+        needed.extend(stranded.map(|(key, _)| data_name(&repository.app, record, key)));
 
         if record
             .ownership

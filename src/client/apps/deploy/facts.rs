@@ -3,6 +3,7 @@
 use raptor_compose::ParsedProject;
 use raptor_model::{AppName, AppRecord, AppRecords, MachineRecords, Member, NodeId, ServiceName};
 use raptor_planner::services::Step;
+use raptor_planner::services::plan::PlannedCopy;
 use raptor_planner::services::status::AppStatus;
 
 use crate::apps::app_secrets::AppSecrets;
@@ -60,6 +61,8 @@ pub(super) struct DeployFacts {
     /// The scheduler's steps for the new revision. They are only asked for if it has ports. Without
     /// them, the user is asked for consent about more members.
     pub(super) placement: Vec<Step>,
+    /// The members that will keep the copies. They are only asked for if new data is copied.
+    pub(super) copies: Vec<PlannedCopy>,
     /// The directories in which local files would be mixed with files that a service has written.
     pub(super) live_merges: Vec<String>,
     /// A risk for each anonymous volume that the new images no longer declare.

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use raptor_api::PlanCopies;
 use raptor_api::request::GetAppSecrets;
 use raptor_model::{AppName, ClusterRecords, Purpose};
 use raptor_store::secrets::AppKey;
@@ -12,6 +13,7 @@ use zeroize::Zeroizing;
 use crate::apps::app_secrets::AppSecrets;
 use crate::apps::deploy::draft::Selection;
 use crate::apps::deploy::facts::{ClusterFacts, DeployFacts, Project};
+use crate::apps::deploy::first_copies::CopyChange;
 use crate::apps::image_volumes::abandoned_volume_risks;
 use crate::apps::images::ImagePins;
 use crate::apps::live_merge::find_live_merges;
@@ -62,6 +64,12 @@ pub(super) async fn gather(
         placement = client.call(&sealed.steps_request()).await.unwrap_or_default();
     }
 
+    let mut copies = Vec::new();
+    if CopyChange::new(&record, &sealed.spec, &sealed.data).needs_standbys() {
+        // Without a coordinator, the plan merely names no destination.
+        copies = client.call(&PlanCopies(sealed.steps_request())).await.unwrap_or_default();
+    }
+
     let mut live_merges = Vec::new();
     if files.changes.changed > 0 || files.changes.offered > 0 {
         let mut selected = reading.app.clone();
@@ -79,6 +87,7 @@ pub(super) async fn gather(
         files,
         images,
         placement,
+        copies,
         live_merges,
         abandoned_volumes,
         status,

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use raptor_model::AppName;
+use raptor_model::shell::quote_for_hint;
 use raptor_model::{Attempt, EventKind, Progress, Revision, Takeover};
 use raptor_planner::services::commands::AppChange;
 use raptor_planner::services::deploy::outcome::{DeployOutcome, DeployResult};
@@ -21,13 +23,16 @@ use crate::apps::safety_snapshots::{
 use crate::apps::survey::wait_for_takeover_undo;
 use crate::apps::unreachable::UnconfirmedMembers;
 use crate::apps::upload_replication::wait_for_second_copies;
-use crate::confirm::{Consent, confirm, confirm_risks, confirm_unless_no, risk_question};
+use crate::confirm::{
+    Consent, confirm, confirm_risks, confirm_unless_no, offer_risk, risk_question,
+};
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
 use crate::journal::{self, AuditEvent};
 use crate::machines::machine_shell::Targets;
 use crate::network::port_check::{PortCheck, UNREACHABLE_PORTS_HINT};
 use crate::session::Session;
+use crate::volumes::host_directories::allow_first_copies;
 
 impl Deployment {
     /// Asks for the user's consent, takes a snapshot, uploads, and deploys. Unless `detach` is set,
@@ -45,11 +50,13 @@ impl Deployment {
     ) -> Result<Deployed, CommandError> {
         let client = &self.connection.client;
         ask(session, &self.plan.questions).await?;
+        let first_copies = self.offer_first_copies(session).await?;
         let required_snapshot = self.save_data(session, interrupt).await?;
 
         let progress = session.ui.progress();
         let optional_snapshot = self.upload(session, progress.as_ref(), interrupt).await?;
         let attempt = commands::start_rollout(client, &self.command).await?;
+        allow_first_copies(client, first_copies.into_iter()).await?;
         journal::record(session, client, vec![self.event("started to deploy")]).await;
 
         let mut deployed = if detach {
@@ -76,10 +83,32 @@ impl Deployment {
         let revision = self.plan.summary.revision.clone();
         let change = AppChange::RepeatDeploy { revision, data: self.plan.revision.data.clone() };
         self.connection.client.call(&commands::new(self.project.app(), change)).await?;
+        let first_copies = self.offer_first_copies(session).await?;
+        allow_first_copies(&self.connection.client, first_copies.into_iter()).await?;
 
         self.release_former_port_rules(session).await?;
         self.warn_of_unreachable_ports(session, deployed).await;
         Ok(())
+    }
+
+    /// Asks about each first copy that needs consent, and returns the app and the name of each
+    /// volume that the user has allowed.
+    async fn offer_first_copies(
+        &self,
+        session: &Session,
+    ) -> Result<Vec<(&AppName, &String)>, CommandError> {
+        let mut allowed = Vec::new();
+        for (name, risk) in &self.plan.questions.first_copies {
+            if offer_risk(session, risk.clone()).await? == Some(true) {
+                allowed.push((self.project.app(), name));
+            } else {
+                session.note(&format!(
+                    "warning: {name} has no copy until you run `raptor volume snapshot {}`",
+                    quote_for_hint(name)
+                ));
+            }
+        }
+        Ok(allowed)
     }
 
     /// Takes a snapshot if the deploy may change replicated data.

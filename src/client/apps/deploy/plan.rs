@@ -15,6 +15,7 @@ use zeroize::Zeroizing;
 
 use crate::apps::deploy::draft::{SealedRevision, Selection};
 use crate::apps::deploy::facts::{DeployFacts, Project};
+use crate::apps::deploy::first_copies::CopyChange;
 use crate::apps::deploy::report::DeployPlan;
 use crate::apps::exposure;
 use crate::apps::images::LocalImage;
@@ -60,6 +61,9 @@ pub(super) struct Questions {
     pub(super) confirmations: Vec<String>,
     /// How to keep the data, if the app seems to be an existing app under a new name.
     pub(super) renaming_advice: Option<String>,
+    /// The first copies that need consent, by the name of their volume. The deploy goes on without
+    /// that consent.
+    pub(super) first_copies: BTreeMap<String, Risk>,
 }
 
 /// Turns `project` into the revision, the uploads and the questions of its deploy.
@@ -98,7 +102,12 @@ pub(super) fn plan_deploy(
         files: Arc::clone(&facts.files.upload),
         secrets: sealed.secrets.missing_values(&sealed.spec),
     };
-    let summary = summarise(record, &sealed, &ports, facts);
+    let known = cluster.apps.get(project.app()).cloned().unwrap_or_default();
+    let copies = CopyChange::new(&known, &sealed.spec, &sealed.data)
+        .plan(&facts.copies, &facts.survey.members)?;
+    warnings.extend(copies.warnings);
+    let mut summary = summarise(record, &sealed, &ports, facts);
+    summary.copies.splice(..0, copies.lines);
     let is_ready = facts.status.as_ref().is_some_and(|status| {
         status.state == AppState::Ready && status.revision == summary.revision
     });
@@ -110,9 +119,11 @@ pub(super) fn plan_deploy(
         && ports.consents.is_empty()
         && !scaled_services.any(|service| resets_scale(&sealed.spec, service));
 
-    let questions = find_questions(project, facts, &sealed, &ports);
+    let questions = Questions {
+        first_copies: copies.offers,
+        ..find_questions(project, facts, &sealed, &ports)
+    };
     let steps_request = sealed.steps_request();
-    let known = cluster.apps.get(project.app()).cloned().unwrap_or_default();
     let mut revision = NewRevision {
         data: FoundData::new(&sealed.data, &known),
         spec: sealed.spec,
@@ -189,7 +200,7 @@ fn find_questions(
     if !ports.questions.is_empty() {
         confirmations.push(format!("open to the internet: {}", ports.questions.join("; ")));
     }
-    Questions { risks, confirmations, renaming_advice }
+    Questions { risks, confirmations, renaming_advice, first_copies: BTreeMap::new() }
 }
 
 fn summarise(

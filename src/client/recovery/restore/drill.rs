@@ -92,7 +92,7 @@ pub(super) fn drill_next_steps(session: &Session) -> String {
     format!(
         "this is a drill: its rules are paused, its hooks, notifications and scheduled backups are off\n\
          its services are stopped, because they would run with their real secrets\n\
-         `{command} status` shows its status\n`{}` removes it",
+         `{command} volume ls` shows where the unpacked volumes are\n`{}` removes it",
         drill_removal_command(session)
     )
 }

@@ -13,6 +13,7 @@ use raptor_model::{
 };
 
 use crate::services::evacuation::VolumeListing;
+use crate::services::host_directories::has_copies_in_history;
 use crate::services::volumes::data_name;
 
 /// The state of the original volumes, which shows whether the snapshots on a machine are only spare
@@ -92,10 +93,10 @@ impl DiskCheck {
 
         let mut has_handed_over = false;
         for (key, history) in
-            record.data.histories.iter().filter(|(key, _)| key.can_have_snapshots())
+            record.data.histories.iter().filter(|(key, _)| has_copies_in_history(record, key))
         {
             let Some(last) = history.last_generation_owned_by(repository.owner) else { continue };
-            let name = data_name(&repository.app, key);
+            let name = data_name(&repository.app, record, key);
             let is_unavailable = history
                 .owner()
                 .is_some_and(|owner| !is_alive(owner) || !originals.confirms(owner, &name));

@@ -102,6 +102,7 @@ impl Departure {
             services: ["db".into()].into(),
             keys: [VOLUME.into()].into(),
             volumes: [VOLUME.to_owned()].into(),
+            originals: BTreeSet::new(),
         };
         self.drains
             .insert(node(OWNER), Ok(MovePlan { moves: vec![planned], ..MovePlan::default() }));
@@ -136,6 +137,7 @@ impl Departure {
             previous_owner: None,
             origin: DataOrigin::Unrelated,
             app_removed_at: None,
+            stored_in: None,
         };
         let mut second = Generation { epoch: 1, owner: node(STANDBY), ..first.clone() };
         if is_move {

@@ -71,6 +71,7 @@ impl Scenario {
             previous_owner: None,
             origin,
             app_removed_at: None,
+            stored_in: None,
         };
         self.history().generations.insert(generation.id(), generation);
         self

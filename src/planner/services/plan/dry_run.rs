@@ -1,13 +1,15 @@
 //! Simulates an update in which nothing fails, to show all of its steps for `--dry-run` and for
 //! forecasts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raptor_model::{AppName, NodeId, ServiceName};
+use raptor_model::{AppName, AppRecord, NodeId, ServiceName};
+use serde::{Deserialize, Serialize};
 
 use crate::services::plan::view::{AppView, DrainState, ProgramState, TaskState, TaskView};
-use crate::services::plan::{MemberViews, ServicePlan, Step, plan, plan_all};
+use crate::services::plan::{MemberViews, ServicePlan, Step, choose_standbys, plan, plan_all};
+use crate::services::replication::volume_groups;
 
 /// The time for which simulated tasks have been ready. It is longer than any new task is monitored.
 const READY_TIME: Duration = Duration::from_secs(86_400);
@@ -16,12 +18,50 @@ const READY_TIME: Duration = Duration::from_secs(86_400);
 /// thousand.
 const ROUNDS_MAX: usize = 10_000;
 
+/// The members that will keep the copies of a volume after a deploy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlannedCopy {
+    /// The name of the volume.
+    pub volume: String,
+    /// The member that will own the volume.
+    pub owner: NodeId,
+    /// The standbys on other hosts.
+    pub standbys: BTreeSet<NodeId>,
+}
+
+/// Predicts the owners and standbys of an app's volumes after the update in `view` and `record`.
+pub fn plan_copies(
+    mut view: AppView,
+    mut record: AppRecord,
+    members: &MemberViews,
+) -> Vec<PlannedCopy> {
+    simulate_update(&mut view, members);
+    record.owners.extend(view.volumes.clone());
+
+    let mut copies = Vec::new();
+    for group in volume_groups(&view.name, &record) {
+        let owner = group.owner;
+        let current = record.ownership.standbys.get(&owner).cloned().unwrap_or_default();
+        let mut standbys = choose_standbys(&group, &current, &view, members, &BTreeSet::new());
+        let host = |node: &NodeId| members.get(node).map(|member| member.host);
+        standbys.retain(|standby| host(standby) != host(&owner));
+        for volume in group.volumes {
+            copies.push(PlannedCopy { volume: volume.name, owner, standbys: standbys.clone() });
+        }
+    }
+    copies
+}
+
 /// Returns all steps of an update in order, assuming that each new task is ready at once.
 pub fn dry_run(mut view: AppView, members: &MemberViews) -> Vec<Step> {
+    simulate_update(&mut view, members)
+}
+
+fn simulate_update(view: &mut AppView, members: &MemberViews) -> Vec<Step> {
     let mut steps = Vec::new();
     for _ in 0..ROUNDS_MAX {
-        let plan = plan(&view, members);
-        let has_changed = assume_success(&mut view, &plan);
+        let plan = plan(view, members);
+        let has_changed = assume_success(view, &plan);
         steps.extend(plan.steps);
         if !has_changed {
             break;

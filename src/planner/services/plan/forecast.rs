@@ -6,11 +6,12 @@ use raptor_model::snapshot::{RepositoryReport, VolumeProtectionStatus};
 use raptor_model::{AppName, AppRecord, AppRecords, Name, NodeId, Purpose, ServiceName, Timestamp};
 use serde::{Deserialize, Serialize};
 
+use crate::services::host_directories::is_original;
 use crate::services::plan::dry_run::simulate_until_settled;
 use crate::services::plan::placement::able_members;
 use crate::services::plan::{AppView, MemberViews, ServicePlan};
 use crate::services::replication::{latest_copy, volume_groups};
-use crate::services::volumes::{app_data_locations, data_name};
+use crate::services::volumes::{app_data_locations, data_name, volumes_of};
 
 /// The cluster as the coordinator sees it, and the members that are assumed to die.
 pub struct AssumedFailure<'a> {
@@ -197,6 +198,11 @@ impl AssumedFailure<'_> {
         mut view: Option<&mut AppView>,
     ) -> Vec<VolumeForecast> {
         let mut uncopied = app_data_locations(app, record);
+        // An original that no service writes any more belongs to the user alone.
+        let used = volumes_of(app, record);
+        uncopied.retain(|(_, name)| {
+            !is_original(record, name) || used.iter().any(|volume| volume.name == *name)
+        });
         let mut volumes = Vec::new();
 
         for group in volume_groups(app, record).iter().filter(|group| {
@@ -211,7 +217,7 @@ impl AssumedFailure<'_> {
                     status.and_then(|status| self.successor(record, group.owner, status));
 
                 for key in &volume.ownership_keys {
-                    uncopied.remove(&(group.owner, data_name(app, key)));
+                    uncopied.remove(&(group.owner, data_name(app, record, key)));
                     if let (Some(view), Some(successor)) = (&mut view, successor) {
                         view.volumes.insert(key.clone(), successor);
                     }

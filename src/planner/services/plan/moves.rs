@@ -12,7 +12,7 @@ use crate::services::desired::owning_service;
 use crate::services::plan::drain::DrainForecast;
 use crate::services::plan::placement::{MemberView, MemberViews, PlacementError, Placer};
 use crate::services::plan::view::{AppView, ServiceTarget};
-use crate::services::replication::unmanaged_reason;
+use crate::services::replication::{Exclusion, volume_exclusion};
 use crate::services::volumes::{
     AppVolume, app_volumes, data_name, is_used_globally, occupying_app, volumes_of,
 };
@@ -39,6 +39,10 @@ pub struct DataMove {
     pub keys: BTreeSet<DataKey>,
     /// The names of the volumes to transfer. This may be empty for an exclusive service.
     pub volumes: BTreeSet<String>,
+    /// Those of `volumes` that are original host directories. They leave only with the user's
+    /// consent, because other programs would go on using the files on the source.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub originals: BTreeSet<String>,
 }
 
 impl DataMove {
@@ -70,7 +74,10 @@ pub struct MovePlan {
 /// The reason why data cannot move.
 #[derive(Debug, thiserror::Error)]
 enum MoveError {
-    #[error("{path} is a directory on the host, which raptor does not copy")]
+    #[error(
+        "{path} is a directory on the host, which other programs may use; `raptor service move` \
+         takes it to another member"
+    )]
     HostPath { path: String },
     #[error("raptor does not copy {volume} ({reason})")]
     NotCopied { volume: String, reason: String },
@@ -169,8 +176,14 @@ impl<'a> MovePlanner<'a> {
         let mut units: Vec<MoveGroup<'a>> = Vec::new();
         let services = view.revisions.get(view.target_revision()).into_iter().flatten();
         for (name, target) in services.filter(|(_, target)| !target.is_global) {
-            let is_used =
-                |key: &&DataKey| target.all_pinning_resources().any(|used| used.overlaps(key));
+            // The paths of a host directory move together, even those that no service mounts.
+            let whole = |key: &DataKey| match self.apps.get(&view.name) {
+                Some(record) if key.is_host_path() => data_name(&view.name, record, key).into(),
+                _ => key.clone(),
+            };
+            let is_used = |key: &&DataKey| {
+                target.all_pinning_resources().any(|used| used.overlaps(&whole(key)))
+            };
             let owned =
                 view.volumes.iter().filter(|(_, node)| **node == source).map(|(key, _)| key);
             let keys: BTreeSet<DataKey> = owned.filter(is_used).cloned().collect();
@@ -194,7 +207,8 @@ impl<'a> MovePlanner<'a> {
     /// project directory count as one volume.
     fn must_move_together(&self, one: &MoveGroup<'_>, other: &MoveGroup<'_>) -> bool {
         let names = |unit: &MoveGroup<'_>| -> BTreeSet<String> {
-            unit.keys.iter().map(|key| data_name(&self.view.name, key)).collect()
+            let Some(record) = self.apps.get(&self.view.name) else { return BTreeSet::new() };
+            unit.keys.iter().map(|key| data_name(&self.view.name, record, key)).collect()
         };
         let follows = |one: &MoveGroup<'_>, other: &MoveGroup<'_>| {
             let mut leaders =
@@ -217,7 +231,13 @@ impl<'a> MovePlanner<'a> {
         let Some(record) = self.apps.get(app) else { return };
         let services = unit.services.keys().map(|name| owning_service(name));
         let volumes = volumes_with(app, record, &unit.keys);
+        let originals = volumes.iter().filter(|volume| volume.is_original);
+        let originals: BTreeSet<String> = originals.map(|volume| volume.name.clone()).collect();
         let planned = self.check_source(unit, source, record, &volumes).and_then(|source_name| {
+            // Only a user who names the service and its destination is asked for consent.
+            if let Some(path) = originals.first().filter(|_| wanted.is_none()) {
+                return Err(MoveError::HostPath { path: path.clone() });
+            }
             let standbys = record.ownership.standbys.get(&source).cloned().unwrap_or_default();
             Ok((source_name, self.choose_destination(unit, source, wanted, &standbys)?))
         });
@@ -232,6 +252,7 @@ impl<'a> MovePlanner<'a> {
                 services: services.collect(),
                 keys: unit.keys.clone(),
                 volumes: volumes.into_iter().map(|volume| volume.name).collect(),
+                originals,
             }),
             Err(error) => {
                 for service in services {
@@ -249,13 +270,11 @@ impl<'a> MovePlanner<'a> {
         record: &AppRecord,
         volumes: &[AppVolume],
     ) -> Result<Name, MoveError> {
-        if let Some(path) = unit.keys.iter().find(|key| key.is_host_path()) {
-            return Err(MoveError::HostPath { path: path.to_string() });
-        }
-
         let all = app_volumes(self.apps);
         for volume @ AppVolume { name, .. } in volumes {
-            if let Some(reason) = unmanaged_reason(record, volume) {
+            if let Some(reason) = volume_exclusion(record, volume)
+                && !matches!(reason, Exclusion::SwitchedOff | Exclusion::NeedsConsent)
+            {
                 return Err(MoveError::NotCopied {
                     volume: name.clone(),
                     reason: reason.to_string(),
@@ -435,7 +454,7 @@ mod tests {
         let record = &records[0];
         let view = AppView {
             name: spec(record).name,
-            volumes: record.owners.clone(),
+            volumes: crate::services::host_directories::binding_owners(record),
             desired: record.intent.desired.clone(),
             last_good: record.last_good.clone(),
             revisions: [("r".into(), service_targets(record, &spec(record), &|_| String::new()))]
@@ -507,13 +526,21 @@ mod tests {
             assert!(lines[0].starts_with("shop/db: ") && lines[0].contains(why), "{lines:?}");
         };
         let shop = |data| app("shop", &[("db", &["a"]), ("web", &["a", data])]);
-        stays(&[shop("/srv")], "/srv is a directory on the host");
         stays(&[shop("photos")], "photos (external)");
         stays(&[shop("b"), app("blog", &[("db", &["b"])])], "the app blog also uses b");
         stays(
             &[AppRecord { observed: shop("b").observed, last_good: None, ..shop("b") }],
             "a deploy",
         );
+    }
+
+    #[test]
+    fn original_host_directory_leaves_only_in_a_move_that_names_its_service() {
+        let shop = [app("shop", &[("db", &["a", "/srv", "/srv/inner", "/etc/localtime"])])];
+
+        assert_eq!(planned(&shop, &members(2), Some("db")), ["db with /srv+a to m2"]);
+        let lines = planned(&shop, &members(2), None);
+        assert!(lines[0].starts_with("shop/db: /srv is a directory on the host"), "{lines:?}");
     }
 
     #[test]

@@ -8,6 +8,7 @@ use raptor_model::snapshot::{RepositoryReport, Snapshot, SnapshotKind, SnapshotP
 use raptor_model::{AppName, AppRecord, NodeId};
 
 use crate::host_groups::HostGroups;
+use crate::services::host_directories::is_managed;
 use crate::services::replication::{VolumeGroup, current_epoch, latest_copy};
 use crate::services::volumes::{AppVolume, data_name, volumes_of};
 
@@ -35,8 +36,8 @@ pub fn kept_volumes(app: &AppName, record: &AppRecord) -> Vec<AppVolume> {
 
     let mut kept = Vec::new();
     for (key, owner) in &record.owners {
-        let name = data_name(app, key);
-        if key.can_have_snapshots() && mounted.iter().all(|volume| volume.name != name) {
+        let name = data_name(app, record, key);
+        if is_managed(record, key) && mounted.iter().all(|volume| volume.name != name) {
             kept.push(AppVolume {
                 app: app.to_owned(),
                 services: Vec::new(),
@@ -44,6 +45,7 @@ pub fn kept_volumes(app: &AppName, record: &AppRecord) -> Vec<AppVolume> {
                 name,
                 is_docker_volume: false,
                 is_external: false,
+                is_original: false,
                 node: Some(*owner),
                 ownership_keys: [key.clone()].into(),
             });

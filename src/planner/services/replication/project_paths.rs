@@ -65,7 +65,9 @@ pub fn written_paths_on(record: &AppRecord, node: NodeId) -> BTreeSet<DataKey> {
 /// Splits a project directory into one volume for each path, because the latest copies of two paths
 /// can be in different snapshots. Any other volume is returned as it is.
 pub(crate) fn split_by_path(volume: &AppVolume) -> Vec<AppVolume> {
-    if volume.ownership_keys.len() < 2 {
+    if volume.ownership_keys.len() < 2
+        || !volume.ownership_keys.iter().any(DataKey::is_project_path)
+    {
         return vec![volume.clone()];
     }
 

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use raptor_model::host_directory::is_host_directory;
+use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::{RepositoryId, RepositoryReport, Snapshot};
 use raptor_model::volume_history::{DataOrigin, Generation};
 use raptor_model::{
@@ -10,9 +12,7 @@ use raptor_model::{
 use serde::{Deserialize, Serialize};
 
 use crate::services::forks::{has_leftover, leftovers};
-use crate::services::replication::{
-    SWITCHED_OFF, declaring_spec, exclusion_reason, latest_copy, split_by_path,
-};
+use crate::services::replication::{Exclusion, latest_copy, split_by_path, volume_exclusion};
 use crate::services::volumes::{
     AppVolume, app_data_locations, app_volumes, data_name, occupying_app, volumes_of,
 };
@@ -92,7 +92,7 @@ pub fn snapshot_origin(
     repository: &RepositoryId,
     snapshot: &Snapshot,
 ) -> DataOrigin {
-    let Some(taken) = snapshot.volumes.get(&data_name(app, key)) else {
+    let Some(taken) = snapshot.volumes.get(&data_name(app, record, key)) else {
         return DataOrigin::Unrelated;
     };
     let Some(history) = record.data.histories.get(key) else {
@@ -226,7 +226,7 @@ pub fn plan_recovery(
     let with_owner = uses.iter().filter_map(|volume| Some((volume, volume.node?)));
     let Some((volume, previous_owner)) = with_owner.min_by_key(|(_, node)| member(*node).is_some())
     else {
-        return Err(RecoveryError::UnknownVolume { volume: name.to_owned() });
+        return Err(RecoveryError::UnknownVolume { volume: quote_for_hint(name) });
     };
 
     let app = &volume.app;
@@ -236,7 +236,7 @@ pub fn plan_recovery(
         && (!is_missing || wanted.is_some_and(|node| node != owner.id))
     {
         return Err(RecoveryError::OwnerIsReachable {
-            volume: name.to_owned(),
+            volume: quote_for_hint(name),
             owner: owner.name.clone(),
         });
     }
@@ -332,9 +332,9 @@ fn no_copy_error(
     let own = repositories.iter().filter(|repository| repository.id.app == volume.app);
     let mut snapshots = own.flat_map(|repository| &repository.snapshots);
     if snapshots.any(|snapshot| snapshot.volumes.contains_key(&volume.name)) {
-        return RecoveryError::OnlyEarlierData { volume: volume.name.clone(), has_owner };
+        return RecoveryError::OnlyEarlierData { volume: quote_for_hint(&volume.name), has_owner };
     }
-    RecoveryError::NoCopy { volume: volume.name.clone() }
+    RecoveryError::NoCopy { volume: quote_for_hint(&volume.name) }
 }
 
 /// Returns whether the placement rules of all `services` allow `member`, whatever its architecture.
@@ -426,10 +426,9 @@ pub fn plan_recovery_in_place(
 /// This is false for the data of a global service, and for a volume that only an earlier revision
 /// mounted.
 fn is_awaited(record: &AppRecord, app: &AppName, data: &str) -> bool {
-    record.owners.get_key_value(data).is_some_and(|(key, _)| key.is_host_path())
-        || volumes_of(app, record)
-            .iter()
-            .any(|volume| volume.name == data && !volume.ownership_keys.is_empty())
+    volumes_of(app, record)
+        .iter()
+        .any(|volume| volume.name == data && !volume.ownership_keys.is_empty())
 }
 
 /// Returns the reachable member on which another app has already recovered `volume`, and the origin
@@ -489,9 +488,13 @@ fn plan_volume(
 
     let copies = uses.iter().filter_map(|used| latest_copy(&apps[&used.app], used, repositories));
     let newest = copies.max_by_key(|(_, snapshot)| (!snapshot.is_damaged, snapshot.current_at));
-    let copy = match exclusion_reason(declaring_spec(&apps[&volume.app], volume)?, &volume.key) {
+    let copy = match volume_exclusion(&apps[&volume.app], volume) {
         _ if moved.is_some() => None,
-        Some(SWITCHED_OFF) => newest.filter(|(repository, _)| repository.id.app != volume.app),
+        // A host directory without copies is often too large for them, and not a cache.
+        Some(Exclusion::SwitchedOff) if is_host_directory(&volume.name) => return None,
+        Some(Exclusion::SwitchedOff) => {
+            newest.filter(|(repository, _)| repository.id.app != volume.app)
+        }
         Some(_) => return None,
         None => Some(newest?),
     };

@@ -5,6 +5,8 @@ mod failover;
 use std::collections::BTreeMap;
 
 use raptor_model::display::{abridged_list, printable_prefix};
+use raptor_model::host_directory::is_host_directory;
+use raptor_model::service::Mount;
 use raptor_model::snapshot::{
     MemberReplicationReport, OmissionReason, OwnerReplicationReport, RepositoryReport, Snapshot,
     SnapshotKind, VolumeProtectionStatus,
@@ -15,7 +17,9 @@ use raptor_model::{AppName, AppRecord, Name, NodeId, Problem, Subject, SubjectKi
 use self::failover::FailoverOutlook;
 use crate::problems::volumes::{CopyAge, CopyObstacle, NamedSnapshot, Recovery, VolumeCondition};
 use crate::services::forks::{has_leftover, is_fork_restored};
-use crate::services::replication::{VolumeGroup, is_of_present_data, latest_copy, volume_groups};
+use crate::services::replication::{
+    VolumeGroup, copy_exclusions, is_of_present_data, latest_copy, volume_exclusion, volume_groups,
+};
 use crate::services::volumes::{AppVolume, project_volume_name, volumes_of};
 
 /// The most names that one message lists.
@@ -56,6 +60,7 @@ pub fn assess_replication(
     let groups = volume_groups(app, record);
     let statuses = groups.iter().flat_map(|group| assessment.assess_group(group)).collect();
     assessment.check_uncopied_volumes(&groups);
+    assessment.check_exclusions();
     assessment.check_repositories();
     (statuses, assessment.problems)
 }
@@ -96,9 +101,11 @@ impl<'a> Assessment<'a> {
     fn check_uncopied_volumes(&mut self, groups: &[VolumeGroup]) {
         for volume in volumes_of(self.app, self.record) {
             let Some(owner) = volume.node else { continue };
+            let is_stranded =
+                is_host_directory(&volume.name) && volume_exclusion(self.record, &volume).is_some();
             if self.members.contains_key(&owner)
                 || volume.ownership_keys.is_empty()
-                || groups.iter().any(|group| group.owner == owner)
+                || (groups.iter().any(|group| group.owner == owner) && !is_stranded)
             {
                 continue;
             }
@@ -106,6 +113,18 @@ impl<'a> Assessment<'a> {
             let subjects = self.subjects([&volume], owner);
             self.problems
                 .push(VolumeCondition::LostWithMember { volume: &volume.name }.about(subjects));
+        }
+    }
+
+    /// Records a problem for the written data that has no copy, unless the user has accepted that.
+    fn check_exclusions(&mut self) {
+        let good = self.record.last_good.as_ref().and_then(|good| self.record.spec(good));
+        let Some(spec) = good else { return };
+        for (name, reason) in copy_exclusions(self.record, spec, Mount::is_local_data) {
+            if let Some(reason) = reason.filter(|reason| reason.is_problem()) {
+                let condition = VolumeCondition::Excluded { volume: &name, reason };
+                self.problems.push(condition.about([Subject::volume(&name)]));
+            }
         }
     }
 
@@ -331,6 +350,11 @@ impl<'a> Assessment<'a> {
 
         Some(match reason {
             OmissionReason::NotCreated => return None,
+            OmissionReason::Missing if volume.is_original => {
+                let copy = self.describe_copy(volume);
+                VolumeCondition::HostDirectoryMissing { volume: name, owner, copy: copy.as_deref() }
+                    .about(subjects)
+            }
             OmissionReason::Missing => {
                 let copy = self.describe_copy(volume);
                 let are_all_reachable = self.members.values().all(|member| member.report.is_some());

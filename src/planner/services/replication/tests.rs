@@ -99,6 +99,7 @@ fn recovered(changes: &[(u64, u64, u64)]) -> AppRecord {
         previous_owner: None,
         origin: DataOrigin::Unrelated,
         app_removed_at: None,
+        stored_in: None,
     };
     let mut history = VolumeHistory::default();
     for &(epoch, from, to) in changes {
@@ -121,11 +122,14 @@ fn only_own_volumes_are_copied_and_the_rest_is_named() {
         (names, group.required_standbys(), group.interval()),
         (vec!["shop_db"], 1, 5 * MINUTE)
     );
-    let data = copy_exclusions_by_name(record.current_specs().next().unwrap());
-    let expected = json!({
-        "/srv": "a directory on the host", "photos": "external", "shop_cache": "`copies: 0`", "shop_db": null,
-    });
-    assert_eq!(json!(data), expected);
+    let data = copy_exclusions_by_name(&record, record.current_specs().next().unwrap());
+    let expected = [
+        ("/srv", Some(Exclusion::NeedsConsent)),
+        ("photos", Some(Exclusion::External)),
+        ("shop_cache", Some(Exclusion::SwitchedOff)),
+        ("shop_db", None),
+    ];
+    assert_eq!(data, expected.map(|(name, reason)| (name.to_owned(), reason)).into());
 }
 
 #[test]

@@ -5,6 +5,7 @@ use raptor_model::service::{Replicas, paths_overlap};
 use raptor_model::{AppRecord, AppSpec, DataKey, NodeId, Revision};
 
 use crate::services::desired::{service_targets, written_ownership_keys};
+use crate::services::host_directories::{is_managed, is_original};
 use crate::services::survey::{
     ComposeProject, DataKind, DataPlan, DataPlanInput, DataUse, EngineState, FoundContents,
     MemberInventory, is_container, names, one_per_host,
@@ -46,11 +47,10 @@ pub(super) fn plan_data_owner(
         if data_use.kind != DataKind::HostPath && input.pending_takeover().is_none() {
             locator.check_inherited(plan);
         }
-        if data_use.kind != DataKind::HostPath {
-            locator.check_outdated(plan);
-        }
+        locator.check_outdated(plan);
     }
     if data_use.kind == DataKind::HostPath {
+        locator.replace_lost_directory(plan);
         locator.record_path(plan);
     }
     if data_use.is_new && !has_settled_owner(input.record, key) {
@@ -85,8 +85,9 @@ fn has_settled_owner(record: &AppRecord, key: &DataKey) -> bool {
         .keys()
         .filter(|revision| record.spec(revision).is_some_and(writes))
         .peekable();
-    let is_only_tried =
-        key.is_host_path() && revisions.peek().is_some() && revisions.all(has_failed);
+    let is_only_tried = is_original(record, key.as_str())
+        && revisions.peek().is_some()
+        && revisions.all(has_failed);
     record.owners.contains_key(key) && !is_only_tried
 }
 
@@ -120,12 +121,12 @@ impl<'a> DataLocator<'a> {
         let is_pinned = !data_use.pinned.is_empty();
         let is_taken = input.in_place.contains(key.as_str())
             || (is_pinned && input.pending_takeover().is_some());
-        let fixed = if is_taken && let Some(takeover) = input.takeover {
-            Some(takeover.node)
-        } else if is_pinned && has_settled_owner(input.record, key) {
-            input.record.owners.get(key).copied()
-        } else {
-            None
+        let settled = input.record.owners.get(key).copied();
+        let settled = settled.filter(|_| is_pinned && has_settled_owner(input.record, key));
+        let fixed = match input.takeover {
+            Some(takeover) if is_taken && input.pending_takeover().is_some() => Some(takeover.node),
+            Some(takeover) if is_taken => settled.or(Some(takeover.node)),
+            _ => settled,
         };
         let is_open = data_use.is_new && is_pinned && fixed.is_none();
         let bound = if is_open { bound_member(input, key, plan) } else { None };
@@ -258,7 +259,7 @@ impl<'a> DataLocator<'a> {
             return;
         }
 
-        let name = data_name(&input.spec.name, key);
+        let name = data_name(&input.spec.name, input.record, key);
         let choices = |node: &str| {
             format!(
                 "run `raptor volume restore {name} --at latest --node {node}` to start from its last \
@@ -328,6 +329,8 @@ impl<'a> DataLocator<'a> {
         }
         apps.push(input.record);
 
+        // The original of a host directory is outdated only while raptor stores the current data.
+        apps.retain(|app| is_managed(app, key));
         let histories = apps.into_iter().filter_map(|app| app.data.histories.get(key));
         let histories =
             histories.filter(|history| history.was_ever_owned_by(chosen.node)).collect::<Vec<_>>();
@@ -337,7 +340,12 @@ impl<'a> DataLocator<'a> {
 
         let mut last_owners = histories.iter().filter_map(|history| Some(history.current()?.owner));
         if let Some(last_owner) = last_owners.find(|owner| !is_chosen(*owner)) {
-            let name = data_name(&input.spec.name, key);
+            let name = data_name(&input.spec.name, input.record, key);
+            if key.is_host_path() {
+                let new = member(last_owner).map_or("a former member", |owner| owner.name.as_str());
+                plan.warnings.push(format!("another app has a newer copy of {name} on {new}"));
+                return plan.missing_data.push(format!("use the old {name} of {}", chosen.name));
+            }
             plan.refusals.push(format!(
                 "{name} on {old} is outdated, because the data has since been on {new}: run `raptor \
                  volume rm {name} --node {old}` to delete the old volume, or {} to use it anyway",
@@ -349,10 +357,32 @@ impl<'a> DataLocator<'a> {
     }
 
     fn create_command(&self, node: &str) -> String {
-        let name = data_name(&self.input.spec.name, self.key);
+        let name = data_name(&self.input.spec.name, self.input.record, self.key);
         let driver =
             if self.data_use.kind == DataKind::DockerVolume { "" } else { " --driver directory" };
         format!("`raptor volume create {name} --node {node}{driver}`")
+    }
+
+    /// Gives a host directory whose owner has left the cluster to the only member that may run its
+    /// services and has files at that path. The user has probably restored the directory there.
+    fn replace_lost_directory(&self, plan: &mut DataPlan) {
+        let Self { input, key, data_use, .. } = *self;
+        let Some(owner) = self.fixed else { return };
+        if input.members.iter().any(|member| member.node == owner) || data_use.pinned.is_empty() {
+            return;
+        }
+
+        let holders = one_per_host(input.members.iter().filter(|member| {
+            member.found(key) == Some(FoundContents::Data)
+                && data_use.pinned.iter().all(|service| member.may_run(service))
+        }));
+        if let [holder] = holders[..] {
+            plan.volumes.insert(key.clone(), holder.node);
+            plan.missing_data.push(format!(
+                "use {key} on {}, without the data of the member that has left",
+                holder.name
+            ));
+        }
     }
 
     /// Records which members lack an absolute path, and whether the path may be created as an empty
@@ -388,11 +418,28 @@ impl<'a> DataLocator<'a> {
         let lacking = input.members.iter().filter(lacks).map(|member| member.node).collect();
         path.lacking = lacking;
 
+        // The data may have moved since the takeover.
         if is_in_place
             && data_use.is_written
+            && !has_settled_owner(input.record, key)
             && let Some(node) = self.fixed
         {
             plan.volumes.insert(key.clone(), node);
+        }
+
+        path.is_covered |= data_use.is_new && data_use.is_written;
+        let owner = plan.volumes.get(key).or(input.record.owners.get(key));
+        let member = self.candidates.iter().find(|member| Some(&member.node) == owner);
+        let holders = self.candidates.iter().filter(|member| member.found(key).is_some());
+        if let Some(member) = member.or(holders.min_by_key(|member| member.node))
+            && let Some(inventory) = &member.inventory
+            && data_use.is_written
+        {
+            // An empty directory may be the mount point of a share that is not mounted now.
+            let is_proven_local = member.found(key) == Some(FoundContents::Data);
+            path.is_foreign = is_original(input.record, key.as_str())
+                && (inventory.foreign_paths.contains(key.as_str())
+                    || (path.is_foreign && !is_proven_local));
         }
         if data_use.is_new && path.is_new {
             plan.findings.push(format!("creates the empty directory {key}"));
@@ -413,7 +460,7 @@ impl<'a> DataLocator<'a> {
     /// responded.
     fn unreachable_members(&self) -> String {
         let Self { input, key, data_use, .. } = *self;
-        let name = data_name(&input.spec.name, key);
+        let name = data_name(&input.spec.name, input.record, key);
         let is_holder = |member: &&MemberInventory| {
             member.is_silent(data_use.kind)
                 && data_use.pinned.iter().all(|service| member.may_run(service))
@@ -448,7 +495,7 @@ impl<'a> DataLocator<'a> {
             plan.refusals.push(format!(
                 "{} is on {away}, which is unreachable: bring it back, choose other members with \
                  `x-machines: [NAME]`, or discard its data with `raptor destroy` or `raptor evict`",
-                data_name(&input.spec.name, key)
+                data_name(&input.spec.name, input.record, key)
             ));
         } else if is_first
             && data_use.is_written

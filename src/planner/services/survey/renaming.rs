@@ -130,7 +130,10 @@ impl WrittenData {
         if !has_owner(record, &key) {
             return None;
         }
-        Some(FormerVolume { name: data_name(app, &key), key: self.volume.clone() })
+        Some(FormerVolume {
+            name: data_name(app, &AppRecord::default(), &key),
+            key: self.volume.clone(),
+        })
     }
 }
 

@@ -225,6 +225,9 @@ pub fn mount_existing_data(
         let absolute = resolve_lexically(&takeover.directory, path);
         if !exists_locally(path) || written.iter().any(|other| paths_overlap(other, &absolute)) {
             in_place.insert(absolute.clone());
+            if let Some(policy) = spec.copy_policies.remove(path) {
+                spec.copy_policies.insert(absolute.clone(), policy);
+            }
             mount.source = MountSource::HostPath { path: absolute };
         }
     }

@@ -516,6 +516,7 @@ fn removed_after_recovery() -> AppRecord {
             previous_owner: None,
             origin: DataOrigin::Unrelated,
             app_removed_at: None,
+            stored_in: None,
         };
         let history = data.histories.entry("shop_db".into()).or_default();
         history.generations.insert(generation.id(), generation);

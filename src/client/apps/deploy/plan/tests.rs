@@ -58,6 +58,7 @@ fn facts_after(earlier: Option<&PlannedDeploy>) -> DeployFacts {
         survey: DataSurvey::default(),
         files: MountedFiles::default(),
         images: ImagePins::default(),
+        copies: Vec::new(),
         placement: Vec::new(),
         live_merges: Vec::new(),
         abandoned_volumes: Vec::new(),

@@ -393,6 +393,7 @@ fn copies_of_a_removed_owner_are_dispensable_only_after_a_move_to_a_reachable_me
         previous_owner: None,
         origin,
         app_removed_at: None,
+        stored_in: None,
     };
     let first = generation(1, 9, DataOrigin::Unrelated);
     let moved = DataOrigin::Move { parent: first.id(), content: String::new() };

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use raptor_model::display::printable_prefix;
+use raptor_model::host_directory::is_host_directory;
 use raptor_model::lease::{FailoverStatus, Grantors, LeaseReport};
 use raptor_model::snapshot::RepositoryId;
 use raptor_model::{NodeId, Timestamp};
@@ -11,6 +12,7 @@ use super::{Assessment, REASON_LENGTH_MAX, names};
 use crate::problems::volumes::{FailoverObstacle, VolumeCondition};
 use crate::services::failover::{effective_failover_ms, has_fresh_copies};
 use crate::services::replication::VolumeGroup;
+use crate::services::volumes::{AppVolume, volumes_of};
 
 /// The approximate time that the failure detector needs to declare an unreachable member failed.
 const DETECTION_TIME: Duration = Duration::from_secs(5);
@@ -92,6 +94,16 @@ impl Assessment<'_> {
             return Some(FailoverObstacle::NotCopied { volume: name.clone() });
         }
 
+        let is_stranded = |volume: &AppVolume| {
+            volume.node == Some(group.owner)
+                && is_host_directory(&volume.name)
+                && !volume.ownership_keys.is_empty()
+                && !group.volumes.contains(volume)
+        };
+        if let Some(volume) = volumes_of(self.app, self.record).into_iter().find(is_stranded) {
+            return Some(FailoverObstacle::HostDirectory { path: volume.name });
+        }
+
         let cause = self.grantor_error(group.owner, grantors)?;
         Some(FailoverObstacle::OnGrantor { cause })
     }
@@ -114,6 +126,20 @@ impl Assessment<'_> {
                 &repositories.cloned().collect::<Vec<_>>(),
                 self.now,
             )
+    }
+
+    /// Records a warning if a failover of `group` would have to unpack all of its data.
+    fn check_warm_standby(&mut self, group: &VolumeGroup, volumes: &str) {
+        let Some(grantors) = self.record.ownership.grantors.get(&group.owner) else { return };
+        let id = RepositoryId { app: self.app.to_owned(), owner: group.owner };
+        let report = self.members.get(&grantors.standby).and_then(|member| member.report);
+        let Some(cause) = report.and_then(|report| report.cold_standbys.get(&id)) else { return };
+
+        let cause = &printable_prefix(cause, REASON_LENGTH_MAX);
+        let standby = self.name(grantors.standby);
+        let subjects = self.subjects(&group.volumes, grantors.standby);
+        self.problems
+            .push(VolumeCondition::ColdStandby { volumes, standby, cause }.about(subjects));
     }
 
     /// Records the problems with the lease of `group`, and returns its failover status.
@@ -165,6 +191,7 @@ impl Assessment<'_> {
                     })
             }
         };
+        self.check_warm_standby(group, volumes);
         Some(FailoverStatus {
             after_ms,
             witness: witness.map(|member| member.name.clone()),

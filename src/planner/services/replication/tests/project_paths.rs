@@ -28,6 +28,7 @@ fn project(has_moved: bool) -> AppRecords {
             previous_owner: None,
             origin: DataOrigin::Unrelated,
             app_removed_at: None,
+            stored_in: None,
         };
         let history = data.histories.entry(path.into()).or_default();
         history.generations.insert(generation.id(), generation);
