@@ -18,6 +18,7 @@ snapshots:
     RAPTOR_TEST_SNAPSHOTS=50 NEXTEST_PROFILE=long ./runtests.sh databases_under_load
     RAPTOR_TEST_MOVES=20 NEXTEST_PROFILE=long ./runtests.sh moves_and_a_drain
     RAPTOR_TEST_FAILOVER=120 NEXTEST_PROFILE=long ./runtests.sh container_of_an_owner_that_is_cut_off
+    RAPTOR_TEST_CUTS=20 NEXTEST_PROFILE=long ./runtests.sh app_runs_on_the_server_whenever
 
 # run the cases in tests/compose with the Docker Compose in $COMPOSE, and `record` or `verify` the results
 compose mode="verify" *cases:

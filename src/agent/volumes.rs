@@ -98,6 +98,8 @@ pub(crate) struct VolumeState {
     restored: watch::Sender<AppName>,
     /// When a move to this member last had a snapshot unpacked, keyed by app name.
     staged_moves: Mutex<BTreeMap<AppName, Instant>>,
+    /// When the machine began to shut down.
+    shutdown_began_at: Mutex<Option<Instant>>,
     /// Enforces [`SCHEDULED_COPIERS_MAX`].
     copiers: Semaphore,
     /// The earliest time at which `volumes.max_rate` allows the next byte to be sent.
@@ -115,6 +117,7 @@ impl VolumeState {
             work: NamedLocks::default(),
             restored: watch::Sender::default(),
             staged_moves: Mutex::default(),
+            shutdown_began_at: Mutex::default(),
             copiers: Semaphore::new(SCHEDULED_COPIERS_MAX),
             next_send_at: Mutex::new(Instant::now()),
         }

@@ -53,7 +53,7 @@ use crate::ring::{
 };
 use crate::snapshots::{
     BackUpVolumes, CheckRepository, CloseRepository, CopyHistory, DrainMember, FetchAppFiles,
-    ForgetSnapshot, GetDataRejection, GetEngineId, GetHosts, GetRepositoryFile,
+    ForgetSnapshot, GetDataRejection, GetEngineId, GetHosts, GetRepositoryFile, HandOver,
     ListBackedUpSnapshots, ListOwnSnapshots, ListRepositoryFiles, ListSnapshots, MoveData,
     OpenRepository, PlanEvacuation, PlanMoves, PutRepositoryFile, RecoverVolume, RejectData,
     RepositoryCheck, RepositorySession, RequestLease, RevokeLease, SnapshotList, SnapshotReceipt,
@@ -220,6 +220,7 @@ routes! {
     GET    "/v1/evacuations/refusal"          GetDataRejection => bool, QUICK;
     GET    "/v1/tasks"                        PollTasks => Vec<PolledMember>, SLOW;
     POST   "/v1/leases/suspend"               SuspendFailover => (), SLOW;
+    POST   "/v1/leases/hand-over"             HandOver => Vec<String>, UNLIMITED;
     POST   "/v1/moves/plan"                   PlanMoves => MovePlan, SLOW;
     POST   "/v1/moves"                        MoveData => VolumeMoveResult, UNLIMITED;
     POST   "/v1/moves/drain"                  DrainMember => Vec<Result<VolumeMoveResult, AgentError>>, UNLIMITED;

@@ -271,6 +271,11 @@ pub struct SuspendFailover {
     pub node: NodeId,
 }
 
+/// Prepares this member for a shutdown of its machine. It releases its leases, and moves the data of
+/// apps with automatic failover to their standbys. The response describes the outcome for each app.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct HandOver;
+
 /// The witness's request that the standby revoke an owner's lease, so that a failover can start. If
 /// the standby rejects it, the error explains why to the user.
 #[derive(Debug, Serialize, Deserialize)]

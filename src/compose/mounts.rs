@@ -92,7 +92,6 @@ pub(super) fn add_or_replace(mounts: &mut Vec<Mount>, mount: Mount) {
     }
 }
 
-/// Parses the short syntax of a mount, `[SOURCE:]TARGET[:OPTIONS]`.
 /// Reads the replication settings in the `x-raptor` of a bind mount.
 fn read_copy_policy(reader: &mut Reader<'_>, item: &Node, mount: &Mount) {
     let Some(map) = item.map() else { return };
@@ -115,6 +114,7 @@ fn read_copy_policy(reader: &mut Reader<'_>, item: &Node, mount: &Mount) {
     resources::read_copy_policy(reader, path, node);
 }
 
+/// Parses the short syntax of a mount, `[SOURCE:]TARGET[:OPTIONS]`.
 fn parse_short_syntax(reader: &mut Reader<'_>, node: &Node) -> Option<ParsedMount> {
     let text = reader.diagnostics.parse_text(node)?;
     let parts: Vec<&str> = text.split(':').collect();

@@ -433,7 +433,9 @@ pub fn command_outside_sandbox(
 }
 
 fn systemd_run_argv(argv: &[String], channel: UnitStdio<'_>, unit: &str) -> Vec<String> {
-    let run = SystemdRun::new(unit, UnitRole::Workload)
+    let is_helper = channel == UnitStdio::Pipes
+        && argv.get(1..3).is_some_and(|words| words == ["agent", "task"]);
+    let run = SystemdRun::new(unit, if is_helper { UnitRole::Helper } else { UnitRole::Workload })
         .option("--wait")
         // By default systemd would write the command line to the journal.
         .option("--description=a program run by raptor")

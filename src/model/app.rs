@@ -194,7 +194,7 @@ impl AppRecord {
     }
 
     /// Returns each owner of volumes together with its current grantors, and again with its
-    /// outgoing grantors if it has any. Grantors are the two members that grant an owner's lease,
+    /// outgoing grantors if it has any. Grantors are the two parties that grant an owner's lease,
     /// so each of these pairs could start a failover.
     pub fn possible_grantors(&self) -> impl Iterator<Item = (NodeId, Grantors)> {
         let all = self.ownership.grantors.iter().chain(&self.ownership.outgoing_grantors);

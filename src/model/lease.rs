@@ -1,16 +1,18 @@
 //! Leases for automatic failover.
 //!
-//! The owner of a volume may run the volume's tasks only while it holds a lease. Two other members,
-//! the grantors, start a failover only after the lease has expired, so the volume never has two
-//! writers.
+//! The owner of a volume may run the volume's tasks only while it holds a lease. Its two grantors
+//! agree to a failover only after the lease has expired, so the volume never has two writers.
 
 use std::collections::BTreeSet;
+use std::str::FromStr;
 use std::time::Duration;
 
+use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
+use serde_with::{DeserializeFromStr, SerializeDisplay};
+use sha2::{Digest as _, Sha256};
 
 use crate::identity::NodeId;
-use crate::name::Name;
 use crate::time::Timestamp;
 
 /// The shortest `failover` delay that a Compose file may set. The lease must outlast a restart of
@@ -19,31 +21,118 @@ pub const FAILOVER_DELAY_MIN: Duration = Duration::from_secs(20);
 
 const RENEWAL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
-/// The two members that grant a lease. Either can renew the lease, but a failover needs both. The
+/// Identifies the bucket of a backup target by a hash of its URL, so that a target with a new URL is
+/// a different witness. It is written as `bucket-` and 16 hexadecimal digits.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    derive_more::Display,
+    SerializeDisplay,
+    DeserializeFromStr,
+)]
+#[display("bucket-{}", HEXLOWER.encode(_0))]
+pub struct BucketId([u8; 8]);
+
+impl BucketId {
+    /// Returns the id of the backup target at `url`, or `None` if that target is not an S3 bucket.
+    pub fn of_target(url: &str) -> Option<Self> {
+        url.starts_with("s3://").then(|| Sha256::digest(url).first_chunk().copied().map(Self))?
+    }
+}
+
+impl FromStr for BucketId {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let bytes = text.strip_prefix("bucket-").and_then(|id| HEXLOWER.decode(id.as_bytes()).ok());
+        bytes.and_then(|bytes| bytes.try_into().ok()).map(Self).ok_or("not the id of a bucket")
+    }
+}
+
+/// The result of a member's test of whether a bucket can be a witness.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BucketTest {
+    /// The member's first test has not finished yet.
+    Running,
+    /// The store rejects a write whose condition does not hold.
+    Passed,
+    /// The store has accepted a write whose condition did not hold.
+    IgnoresConditions,
+    /// The test ended with this error.
+    Failed(String),
+}
+
+/// One of the two parties that grant a lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum Grantor {
+    /// A full member.
+    Member(NodeId),
+    /// A backup bucket, in which the owner and the standby change one object by conditional writes.
+    Bucket(BucketId),
+}
+
+impl Grantor {
+    /// What messages call a bucket that grants a lease.
+    pub const BUCKET_NAME: &str = "the backup bucket";
+
+    /// Returns the member, or `None` for a bucket.
+    pub fn member(self) -> Option<NodeId> {
+        match self {
+            Self::Member(node) => Some(node),
+            Self::Bucket(_) => None,
+        }
+    }
+}
+
+impl From<NodeId> for Grantor {
+    fn from(node: NodeId) -> Self {
+        Self::Member(node)
+    }
+}
+
+/// The two parties that grant a lease. Either can renew the lease, but a failover needs both. The
 /// document stores them as an array, so that a merge never mixes two pairs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "(NodeId, NodeId)", into = "(NodeId, NodeId)")]
+#[serde(from = "(NodeId, Grantor)", into = "(NodeId, Grantor)")]
 pub struct Grantors {
     /// The member that keeps snapshots of the owner's volumes.
     pub standby: NodeId,
-    /// A third full member, which decides on a failover and carries it out.
-    pub witness: NodeId,
+    /// A third full member, or a bucket.
+    pub witness: Grantor,
 }
 
 impl Grantors {
     /// Returns the standby and then the witness.
-    pub fn all(self) -> impl Iterator<Item = NodeId> {
-        [self.standby, self.witness].into_iter()
+    pub fn all(self) -> impl Iterator<Item = Grantor> {
+        [self.standby.into(), self.witness].into_iter()
+    }
+
+    /// Returns the standby, and then the witness if it is a member.
+    pub fn members(self) -> impl Iterator<Item = NodeId> {
+        self.all().filter_map(Grantor::member)
+    }
+
+    /// Returns the member that decides on a failover and carries it out. That is the witness, unless
+    /// the witness is a bucket.
+    pub fn decider(self) -> NodeId {
+        self.witness.member().unwrap_or(self.standby)
     }
 }
 
-impl From<(NodeId, NodeId)> for Grantors {
-    fn from((standby, witness): (NodeId, NodeId)) -> Self {
-        Self { standby, witness }
+impl<Witness: Into<Grantor>> From<(NodeId, Witness)> for Grantors {
+    fn from((standby, witness): (NodeId, Witness)) -> Self {
+        Self { standby, witness: witness.into() }
     }
 }
 
-impl From<Grantors> for (NodeId, NodeId) {
+impl From<Grantors> for (NodeId, Grantor) {
     fn from(grantors: Grantors) -> Self {
         (grantors.standby, grantors.witness)
     }
@@ -64,7 +153,7 @@ pub struct OwnerTenure {
 /// The conditions of a lease, on which the owner and its grantors agree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseTerms {
-    /// The members that grant the lease.
+    /// The standby and the witness.
     pub grantors: Grantors,
     /// The milliseconds for which both grantors must have received no renewal before they start a
     /// failover.
@@ -90,6 +179,13 @@ impl LeaseTerms {
     pub fn renewal_interval(&self) -> Duration {
         (self.failover_delay() / 24).min(RENEWAL_INTERVAL_MAX)
     }
+
+    /// Returns how often the owner renews the lease at a bucket while the standby does not respond.
+    /// This is slower than [`Self::renewal_interval`], because stores charge for writes and limit
+    /// their rate.
+    pub fn bucket_renewal_interval(&self) -> Duration {
+        self.duration() / 6
+    }
 }
 
 /// The time-limited right of a volume's owner to run its tasks. The terms of a lease never change:
@@ -98,13 +194,11 @@ impl LeaseTerms {
 pub struct Lease {
     /// A number that increases with each new lease of the owner.
     pub serial: u64,
-    /// The members that grant the lease, the failover delay, and the period of ownership in which
-    /// the lease is valid.
+    /// The grantors, the failover delay, and the period of ownership in which the lease is valid.
     pub terms: LeaseTerms,
 }
 
-/// What the owner of a volume asks a grantor, one of the two members that grant its lease, to do
-/// with that lease.
+/// What the owner of a volume asks a grantor to do with its lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LeaseAction {
@@ -134,9 +228,9 @@ pub struct LeaseReport {
     /// can happen.
     pub grantors: Option<Grantors>,
     /// The grantors that have renewed the lease recently.
-    pub granted_by: BTreeSet<NodeId>,
+    pub granted_by: BTreeSet<Grantor>,
     /// The grantors that have had enough time to renew the lease, but have not.
-    pub silent: BTreeSet<NodeId>,
+    pub silent: BTreeSet<Grantor>,
     /// Whether the lease has expired, so that the owner's tasks must not run.
     pub is_expired: bool,
     /// Why the owner requests no lease, although the Compose file asks for automatic failover.
@@ -150,8 +244,33 @@ pub struct LeaseReport {
 pub struct FailoverStatus {
     /// The milliseconds without contact to the owner after which the volume fails over.
     pub after_ms: u64,
-    /// The member that would decide on the failover, or `None` if there is no witness.
-    pub witness: Option<Name>,
+    /// The name of the witness, which is [`Grantor::BUCKET_NAME`] for a bucket, or `None` if there is
+    /// no witness.
+    pub witness: Option<String>,
     /// Whether the volume would fail over if its owner died now.
     pub is_ready: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::identity::testing::key;
+
+    #[test]
+    fn witness_is_stored_as_the_id_of_a_member_or_of_a_bucket() {
+        let [standby, member] = [1, 2].map(|number| key(number).node_id());
+        let bucket = BucketId::of_target("s3://backups/raptor").unwrap();
+
+        for (witness, stored) in [
+            (Grantor::Member(member), json!([standby, member])),
+            (Grantor::Bucket(bucket), json!([standby, "bucket-8de3f059aa1816c4"])),
+        ] {
+            let grantors = Grantors { standby, witness };
+            assert_eq!(json!(grantors), stored);
+            assert_eq!(serde_json::from_value::<Grantors>(stored).unwrap(), grantors);
+        }
+        assert_eq!(BucketId::of_target("sftp://nas/backups"), None);
+    }
 }

@@ -14,7 +14,7 @@ use crate::data_key::DataKey;
 use crate::display::{format_bytes, printable_prefix};
 use crate::host_directory::is_valid_host_directory;
 use crate::identity::NodeId;
-use crate::lease::{FailoverStatus, LeaseReport};
+use crate::lease::{BucketId, BucketTest, FailoverStatus, LeaseReport};
 use crate::name::Name;
 use crate::service::is_default;
 use crate::shell::quote_for_hint;
@@ -338,6 +338,10 @@ pub struct MemberReplicationReport {
     /// the standby for a failover.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub cold_standbys: BTreeMap<RepositoryId, String>,
+    /// Whether each backup bucket can be a witness. A full member tests the buckets while any app
+    /// asks for automatic failover.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub bucket_tests: BTreeMap<BucketId, BucketTest>,
 }
 
 /// The replication state of one app's volumes, as their owner reports it.

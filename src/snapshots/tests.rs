@@ -610,6 +610,41 @@ fn unpacking_over_the_snapshot_before_gives_the_same_as_the_volume() {
 }
 
 #[test]
+fn host_directory_has_only_its_own_files_and_must_still_be_the_inspected_one() {
+    let fixture = Fixture::new();
+    for path in ["album.db", "photos/1", "photos/share/2"] {
+        fixture.write(path, path);
+    }
+    let metadata = fs::metadata(&fixture.volume).unwrap();
+    let whole = HostSource {
+        device: metadata.dev(),
+        inode: metadata.ino(),
+        file: None,
+        excluded: Vec::new(),
+    };
+    let files = |host: HostSource| {
+        let source = SourceVolume {
+            host: Some(host),
+            ..SourceVolume::new("/srv/a", fixture.volume.clone())
+        };
+        let request = SnapshotRequest { sources: vec![source], ..fixture.request() };
+        let taken =
+            take_snapshot(&fixture.repository(), &request, &mut fake_writers(|| ())).ok()?;
+        let copy = tempfile::tempdir_in(fixture.root.path()).unwrap().keep();
+        fixture.repository().unpack(&taken.snapshot?.id, "/srv/a", &copy).unwrap();
+        let names =
+            ["album.db", "photos/1", "photos/share/2", raptor_model::host_directory::FILE_ENTRY];
+        Some(names.map(|name| fs::read_to_string(copy.join(name)).unwrap_or_default()))
+    };
+
+    let without_share = HostSource { excluded: vec!["photos/share".into()], ..whole.clone() };
+    assert_eq!(files(without_share).unwrap(), ["album.db", "photos/1", "", ""]);
+    let single = HostSource { file: Some("album.db".into()), ..whole.clone() };
+    assert_eq!(files(single).unwrap(), ["", "", "", "album.db"]);
+    assert_eq!(files(HostSource { inode: whole.inode + 1, ..whole }), None);
+}
+
+#[test]
 fn unpacking_over_the_snapshot_before_reads_only_what_has_changed() {
     let mut fixture = Fixture::new();
     let table = fixture.write("table", noise(1, 20 << 20));

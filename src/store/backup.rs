@@ -6,6 +6,7 @@
 mod archive;
 pub mod backend;
 pub mod catalog;
+pub mod conditional;
 mod http_backend;
 mod s3;
 mod sftp;

@@ -12,12 +12,19 @@ pub const ENGINE_UNITS: &str = "docker.service snap.docker.dockerd.service";
 /// default slices cannot be used, because they start too early to be ordered after the agent.
 pub const TASK_SLICE: &str = "raptor_tasks.slice";
 
+/// The unit that hands the data of apps with automatic failover to their standbys when it stops.
+pub const HANDOVER_UNIT: &str = "raptor-handover.service";
+
 /// The purpose of a unit, which decides when it stops during a shutdown. systemd stops units in the
 /// reverse of their start order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnitRole {
-    /// A task or a command. It stops while the agent, the mesh and the gateway still work.
+    /// A task or a command. It stops after the handover, while the agent, the mesh and the gateway
+    /// still work.
     Workload,
+    /// A process that works on files for the agent, and exits with it. It can start during a shutdown,
+    /// because the handover needs it.
+    Helper,
     /// The gateway. It stops after the containers and the agent, but before the network.
     Gateway,
     /// The process that enforces a failover lease. It runs until systemd terminates the remaining
@@ -38,7 +45,10 @@ impl SystemdRun {
         let options = ["--quiet", "--collect", "--service-type=exec"].map(str::to_owned).to_vec();
         let run = Self { options }.option(&format!("--unit={unit}"));
         match role {
-            UnitRole::Workload => run.property("After=raptor.service network.target"),
+            UnitRole::Workload => run
+                .property("After=raptor.service network.target")
+                .property(&format!("Before={HANDOVER_UNIT}")),
+            UnitRole::Helper => run.property("DefaultDependencies=no"),
             UnitRole::Gateway => run
                 .property("After=network.target")
                 .property(&format!("Before=raptor.service {ENGINE_UNITS} {TASK_SLICE}")),

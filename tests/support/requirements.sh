@@ -35,7 +35,8 @@ declare -A NEEDED_BY=(
     [moto]="e2e::moto::"
     [nomad]="e2e::hosts::orchestrators::nomad"
     [ntfy]="e2e::notify::ntfy"
-    [seaweedfs]="e2e::backups::servers::seaweedfs"
+    [seaweedfs]="e2e::backups::servers::seaweedfs e2e::hosts::failover::two_sites::
+        e2e::hosts::host_directories::one_command"
     [nginx-modules]="e2e::backups::servers::nginx e2e::namespaces::web_servers::nginx"
     [axe]="e2e::browser::accessibility::"
     [crates]="dependencies::"

@@ -367,6 +367,7 @@ fn bind_report(worker: &Worker, report: &mut MemberReport) {
     report.copies.repositories.clear();
     report.copies.failover_errors.clear();
     report.copies.cold_standbys.clear();
+    report.copies.bucket_tests.clear();
 }
 
 fn bind_volumes(worker: &Worker, volumes: &mut Vec<VolumeReport>) {

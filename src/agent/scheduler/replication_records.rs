@@ -10,9 +10,10 @@ use raptor_model::{AppName, AppRecord, FieldChange, NodeId, Problem, Purpose, St
 use raptor_planner::app_fields::OwnershipFields;
 use raptor_planner::services::AppView;
 use raptor_planner::services::failover::may_fail_over;
+use raptor_planner::services::failover::zones::assess_zones;
 use raptor_planner::services::forks::leftovers;
 use raptor_planner::services::history_changes::HistoryChangeBuilder;
-use raptor_planner::services::plan::{MemberViews, choose_grantors, choose_standbys};
+use raptor_planner::services::plan::{BucketTests, MemberViews, choose_grantors, choose_standbys};
 use raptor_planner::services::replication::{self, MemberWithCopyReport, volume_groups};
 
 use crate::scheduler::app_status::KnownReports;
@@ -75,6 +76,8 @@ pub(super) fn standby_changes(
         changes.push(OwnershipFields(app).standbys().entry(owner).unset());
     }
 
+    let bucket_tests: BucketTests<'_> =
+        reports.iter().map(|(node, known)| (*node, &known.report.copies.bucket_tests)).collect();
     let mut grantors = BTreeMap::new();
     let mut outgoing = BTreeMap::new();
     for group in &groups {
@@ -99,7 +102,9 @@ pub(super) fn standby_changes(
 
         if may_fail_over(record) {
             let current = record.ownership.grantors.get(&group.owner).copied();
-            if let Some(chosen) = choose_grantors(group, &chosen, current, view, members, &absent) {
+            if let Some(chosen) =
+                choose_grantors(group, &chosen, current, view, members, &absent, &bucket_tests)
+            {
                 grantors.insert(group.owner, chosen);
             }
         }
@@ -298,6 +303,8 @@ pub(super) fn assess_copies(
         &seen.host_groups,
         &mut statuses,
     ));
+    let labels = seen.members.iter().map(|(node, member)| (*node, &member.labels)).collect();
+    problems.extend(assess_zones(app, record, &labels));
     (statuses, problems)
 }
 

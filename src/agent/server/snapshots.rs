@@ -9,7 +9,7 @@ use axum::response::IntoResponse;
 use raptor_api::relayed_target::{FileOperation, GetRelayedFile, RelayTarget};
 use raptor_api::snapshots::{
     BackUpVolumes, CheckRepository, CloseRepository, CopyHistory, DrainMember, FetchAppFiles,
-    ForgetSnapshot, GetRepositoryFile, ListBackedUpSnapshots, ListOwnSnapshots,
+    ForgetSnapshot, GetRepositoryFile, HandOver, ListBackedUpSnapshots, ListOwnSnapshots,
     ListRepositoryFiles, ListSnapshots, MoveData, PutRepositoryFile, RecoverVolume,
     SuspendFailover, TakeSnapshot, VolumeMoveResult, VolumeRestoreResult,
 };
@@ -22,6 +22,7 @@ use tokio::sync::OwnedMutexGuard;
 use crate::server::files::run_detached;
 use crate::server::routes::Routes;
 use crate::volumes::failover::lease_holder::suspend_failover_for_app_removal;
+use crate::volumes::failover::shutdown::hand_over;
 use crate::volumes::kept::snapshot_restored_volumes;
 use crate::volumes::moves::move_data;
 use crate::volumes::offsite::{self, download, relay};
@@ -151,6 +152,7 @@ fn lease_routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
         .json(|agent, request| {
             run_detached(async move { agent.copies.granted.revoke(&agent, request).await })
         })
+        .json(|agent, _: HandOver| run_detached(async move { Ok(hand_over(&agent).await) }))
         .json(|agent, request: SuspendFailover| async move {
             if request.node != agent.cluster.me() {
                 return agent.api.call_member(request.node, &request).await;

@@ -38,6 +38,7 @@ use crate::tasks::project_directory::written_paths;
 use crate::tasks::runner::STOP_FIRST_REQUEST_TIMEOUT;
 use crate::volumes::VolumeContext;
 use crate::volumes::failover::lease_holder::suspend_failover;
+use crate::volumes::failover::shutdown::is_shutting_down;
 use crate::volumes::guard::check_no_writers;
 use crate::volumes::local::OwnVolumes;
 use crate::volumes::owner::{SnapshotPlan, host_id, standbys};
@@ -103,7 +104,10 @@ async fn run(
     let session = Session::open(agent, holder, &repository, true).await?;
 
     // The volumes are deleted here afterwards, so the first round reads every file. An earlier
-    // snapshot can lack a write whose timestamps a power cut has lost.
+    // snapshot can lack a write whose timestamps a power cut has lost. A shutdown cannot wait for that,
+    // so its move keeps the volumes, and the fork check reads them after the boot.
+    let keeps_volumes = is_shutting_down(agent);
+    let parent = session.repository.latest.clone().filter(|_| keeps_volumes);
     let mut transfer = MoveInProgress {
         agent,
         plan,
@@ -111,7 +115,8 @@ async fn run(
         volumes,
         repository,
         session,
-        parent: None,
+        parent,
+        keeps_volumes,
         moved: VolumeMoveResult::default(),
     };
     let last_round = tokio::select! {
@@ -158,6 +163,8 @@ struct MoveInProgress<'a> {
     session: Session<'a>,
     /// The last snapshot that was sent for the target. The snapshots of a move are in no catalog.
     parent: Option<Snapshot>,
+    /// Whether the volumes stay on this member after the move.
+    keeps_volumes: bool,
     moved: VolumeMoveResult,
 }
 
@@ -338,7 +345,9 @@ impl MoveInProgress<'_> {
         drop(gate);
         self.moved.handover_ms = millis(started.elapsed());
 
-        if let Err(error) = self.keep_copy(stopped_at).await {
+        if !self.keeps_volumes
+            && let Err(error) = self.keep_copy(stopped_at).await
+        {
             let source = &plan.source_name;
             let target = &plan.target_name;
             self.moved.restored.warnings.push(format!(

@@ -15,6 +15,7 @@ use raptor_planner::services::volumes::app_data_locations;
 use tokio::time::timeout;
 
 use crate::volumes::VolumeContext;
+use crate::volumes::failover::shutdown::is_shutting_down;
 
 /// How long a leaving member rejects new data. The rejection expires, so that a killed command
 /// leaves nothing behind.
@@ -65,6 +66,14 @@ async fn check_is_unreachable(
         ))),
         None => Ok(()),
     }
+}
+
+/// Fails while this member must not become the owner of new data.
+pub(super) fn check_may_become_owner(agent: &VolumeContext) -> Result<(), AgentError> {
+    if is_shutting_down(agent) {
+        return Err(AgentError::Conflict("the target is shutting down".to_owned()));
+    }
+    check_accepts_data(agent)
 }
 
 /// Fails while this member rejects new data because it is being removed.

@@ -48,7 +48,7 @@ use crate::volumes::moves::drain_and_stop;
 use crate::volumes::offsite::download::BackedUpRepository;
 use crate::volumes::owner::{SnapshotPlan, host_id, standbys};
 use crate::volumes::project_restore::{join_parts, select_paths, with_distinct_names};
-use crate::volumes::rejection::check_accepts_data;
+use crate::volumes::rejection::check_may_become_owner;
 use crate::volumes::restore::original::{UnpackedOriginal, replaces_original};
 use crate::volumes::restore::staging::{
     StagedVolumes, is_move_staged, keep_for_move, staging_volume_name,
@@ -102,7 +102,7 @@ async fn restore_with(
     request: &RestoreSnapshots,
     continues_move: bool,
 ) -> Result<VolumeRestoreResult, AgentError> {
-    check_accepts_data(agent)?;
+    check_may_become_owner(agent)?;
     check_request(agent, own, request).await?;
 
     let app = &request.app;
@@ -133,7 +133,7 @@ async fn restore_with(
         replace(agent, &joined, &mut restored).await?;
         // A removal that began meanwhile has not seen these files, so their source must keep its
         // own.
-        check_accepts_data(agent)?;
+        check_may_become_owner(agent)?;
     } else if !request.volumes.is_empty() {
         spawn(keep_for_move(agent, app));
     }

@@ -12,6 +12,7 @@ use raptor_agent::volumes::copier::serve_copier;
 use raptor_agent::volumes::failover::fence::serve_fence;
 use raptor_agent::volumes::guard::serve_pause_guard;
 use raptor_api::request::{GetMetrics, ListControllers};
+use raptor_api::snapshots::HandOver;
 use raptor_api::{AgentStatus, ApiClient, ClientError, ControllerStatus, MetricFamily, metrics};
 use raptor_client::configuration;
 use raptor_client::connect::agent;
@@ -110,6 +111,9 @@ pub enum AgentCommand {
     /// Stop serving data that has moved to another member, reading JSON from standard input
     #[command(hide = true)]
     Fence,
+    /// Move the data of apps with automatic failover away, because this machine is shutting down
+    #[command(hide = true)]
+    HandOver,
     /// Connect standard input and output to the agent's socket
     #[command(hide = true)]
     Connect,
@@ -309,6 +313,12 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
             result.map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
             Ok(Outcome::ENDED)
         }
+        AgentCommand::HandOver => {
+            for outcome in client(globals)?.call(&HandOver).await? {
+                globals.note(&outcome);
+            }
+            Ok(Outcome::ENDED)
+        }
         AgentCommand::Connect => {
             operator_logins::record_client(&home);
             let path = globals.agent_socket();
@@ -426,6 +436,7 @@ fn describe_change(command: &AgentCommand) -> Option<&'static str> {
         AgentCommand::Stop(_) => Some("stop the agent"),
         AgentCommand::Protect(_) => Some("block or unblock the members' addresses"),
         AgentCommand::Fence => Some("stop outdated tasks and close their ports"),
+        AgentCommand::HandOver => Some("move data to other members"),
         AgentCommand::Gateway(_) => Some("run the gateway"),
         AgentCommand::Expire { .. } => Some("destroy the expired machines"),
         AgentCommand::Status

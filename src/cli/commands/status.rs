@@ -211,9 +211,10 @@ fn links(status: &AgentStatus) -> String {
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor plan                          Show what the cluster will do next
-  raptor plan --without web-1 web-2    Show what would happen if both members failed")]
+  raptor plan --without web-1 web-2    Show what would happen if both members failed
+  raptor plan --without zone=home      Show what would happen if a whole site failed")]
 pub struct PlanArguments {
-    /// Simulate the failure of these members.
+    /// Simulate the failure of these members, or of all members with a label such as `zone=home`.
     ///
     /// raptor shows which machines it would create, which services would move, and which volumes
     /// would wait for recovery.
@@ -257,7 +258,7 @@ pub async fn plan(globals: &GlobalOptions, arguments: PlanArguments) -> CommandR
     if !arguments.without.is_empty() {
         let mut members = BTreeSet::new();
         for name in &arguments.without {
-            members.insert(connection.member(name).await?.id);
+            members.extend(connection.members_by_name_or_label(name).await?);
         }
         return Ok(connection.client.call(&PlanWithout { members }).await?.into());
     }

@@ -208,7 +208,7 @@ impl SizedMove {
         let awaited: Vec<_> =
             self.plan.services.iter().map(|service| (app.clone(), service.clone())).collect();
         let is_on_source = |task: &TaskReport| {
-            task.node.as_ref() == Some(source_name) && task.state == TaskStateSummary::Ready
+            task.node.as_ref() == Some(source_name) && task.state != TaskStateSummary::Ended
         };
         let unready =
             wait_and_report_unready(client, &awaited, target_name, is_on_source, interrupt).await?;

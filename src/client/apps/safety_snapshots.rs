@@ -6,6 +6,7 @@ use std::time::Duration;
 use raptor_api::snapshots::{GetHosts, SnapshotReceipt, TakeSnapshot};
 use raptor_api::{ApiClient, ClientError};
 use raptor_model::display::format_duration;
+use raptor_model::lease::Grantor;
 use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::{OmissionReason, SnapshotKind};
 use raptor_model::{
@@ -317,13 +318,17 @@ pub async fn describe_new_replication(
     for VolumeGroup { owner, .. } in volume_groups(app, &record) {
         let grantors = record.ownership.grantors.get(&owner);
         let owner = name(&owner).unwrap_or_default();
-        let names = grantors
-            .and_then(|grantors| Some((name(&grantors.standby)?, name(&grantors.witness)?)));
+        let names = grantors.and_then(|grantors| {
+            let witness = match grantors.witness {
+                Grantor::Member(node) => format!("the witness {}", name(&node)?),
+                Grantor::Bucket(_) => Grantor::BUCKET_NAME.to_owned(),
+            };
+            Some((name(&grantors.standby)?, witness))
+        });
         lines.push(match names {
             Some((standby, witness)) => format!(
                 "If {owner} is unreachable for {after}, {app} fails over to {standby} with all its data. \
-                 {owner} kills the tasks with data if it reaches neither {standby} nor the witness \
-                 {witness}"
+                 {owner} kills the tasks with data if it reaches neither {standby} nor {witness}"
             ),
             None => format!("warning: {app} cannot fail over from {owner} yet; run `raptor status` to see why"),
         });

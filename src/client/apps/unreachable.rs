@@ -84,14 +84,14 @@ pub(crate) async fn suspend_failover(
     };
 
     for (owner, grantors) in record.possible_grantors() {
-        let names: BTreeSet<Name> = grantors.all().filter_map(name_of).collect();
+        let names: BTreeSet<Name> = grantors.members().filter_map(name_of).collect();
         if names.is_empty() {
             continue;
         }
 
         // Reaching the owner is not enough, because `volume recover` ends its lease without a
         // release.
-        if !grantors.all().any(|node| responds(&node)) {
+        if !grantors.members().any(|node| responds(&node)) {
             let names = join_member_names(&names);
             let message = format!(
                 "cannot remove {app}: raptor cannot reach {names}, so the app may have failed over"
@@ -103,7 +103,9 @@ pub(crate) async fn suspend_failover(
             return Err(CommandError::remote(message).with_hint(hint));
         }
 
-        let mut nodes = vec![owner, grantors.witness, grantors.standby];
+        let mut nodes = vec![owner];
+        nodes.extend(grantors.witness.member());
+        nodes.push(grantors.standby);
         nodes.retain(responds);
         release_lease(client, RepositoryId { app: app.to_owned(), owner }, nodes).await?;
     }

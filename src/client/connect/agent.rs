@@ -12,7 +12,7 @@ use futures_util::stream::FuturesUnordered;
 use raptor_api::{AgentStatus, ApiClient, ClientError, find_member};
 use raptor_machines::config::Home;
 use raptor_machines::{initialise, operator_logins};
-use raptor_model::{Member, Name, NodeId, Purpose};
+use raptor_model::{Member, Name, NodeId, Purpose, Selector};
 use raptor_planner::services::status::{ANY_ADDRESS, AppStatus, ServiceReport};
 use raptor_sys::wait::announce_if_slow;
 use tokio::time::Instant;
@@ -102,6 +102,28 @@ impl Connection {
             CommandError::user(error.to_string())
                 .with_hint("run `raptor members` to list the members")
         })
+    }
+
+    /// Returns the member with this name or id, or the members that match a term such as `zone=home`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the term is malformed, if no member matches, or if the agent is unreachable.
+    pub async fn members_by_name_or_label(&self, term: &str) -> Result<Vec<NodeId>, CommandError> {
+        if !term.contains('=') {
+            return Ok(vec![self.member(term).await?.id]);
+        }
+
+        let selector =
+            term.parse::<Selector>().map_err(|error| CommandError::user(error.to_string()))?;
+        let mut members = self.client.members().await?;
+        members.retain(|member| selector.matches(member));
+        if members.is_empty() {
+            return Err(CommandError::user(format!("no member matches {term}")).with_hint(
+                "run `raptor members` to see the labels, and `raptor label` to set them",
+            ));
+        }
+        Ok(members.into_iter().map(|member| member.id).collect())
     }
 
     /// Waits until the agent exits or hangs. Race this against a request that has no timeout of its

@@ -39,9 +39,28 @@ fn copy_settings_that_would_have_no_effect_are_refused() {
     assert_eq!(read_text(&fails_over).app.copy_policies["db"].failover_ms, Some(120_000));
     let global = fails_over.replace("image: x", "image: x, deploy: {mode: global}");
     assert!(rejections(&global)[0].contains("only global services"));
-    let with =
-        |mount: &str| rejections(&fails_over.replace("'db:/db'", &format!("'db:/db', '{mount}'")));
-    assert!(with("/srv:/srv")[0].contains("cannot move /srv,") && with("/srv:/srv:ro").is_empty());
+}
+
+#[test]
+fn bind_mount_has_its_own_copy_settings_and_fails_over_unless_it_is_not_copied() {
+    let file = |kind: &str, source: &str, settings: &str| {
+        let mount = format!("{{type: {kind}, source: {source}, target: /a, x-raptor: {settings}}}");
+        format!(
+            "services: {{db: {{image: x, volumes: [{mount}]}}}}\nvolumes: {{db: }}\n\
+             x-raptor: {{volumes: {{failover: 2m}}}}"
+        )
+    };
+
+    let policies = read_text(&file("bind", "/srv/a/", "{copies: 2}")).app.copy_policies;
+    assert_eq!(policies["/srv/a"].copies, Some(2));
+    for (text, expected) in [
+        (file("bind", "/srv/a", "{copies: 0}"), "cannot move /srv/a,"),
+        (file("bind", "/srv/a", "{failover: 2m}"), "fails over together"),
+        (file("volume", "db", "{copies: 2}"), "only a bind mount"),
+    ] {
+        let found = rejections(&text);
+        assert!(found.len() == 1 && found[0].contains(expected), "{found:?}");
+    }
 }
 
 #[test]

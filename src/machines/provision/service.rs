@@ -5,7 +5,7 @@
 //! see `docs/internals/security.md`.
 
 use raptor_sys::docker::PODMAN_SOCKET;
-use raptor_sys::systemd::{ENGINE_UNITS, TASK_SLICE};
+use raptor_sys::systemd::{ENGINE_UNITS, HANDOVER_UNIT, TASK_SLICE};
 
 use crate::ssh::InstallPaths;
 use crate::ssh::shell::quote;
@@ -151,6 +151,7 @@ fn systemd(layout: &InstallPaths) -> Service {
     );
     let path = layout.under_root("/etc/systemd/system/raptor.service");
     let protection = plaintext_blocking_unit(layout);
+    let handover = handover_unit(layout);
     Service {
         prepare: tighten_sandbox(layout),
         while_waiting: relax_sandbox(layout),
@@ -159,25 +160,29 @@ fn systemd(layout: &InstallPaths) -> Service {
               journalctl --no-pager --quiet --since=-2min --lines=15 --output=cat \
               --unit=raptor.service"
             .to_owned(),
-        start: "if [ -n \"$changed\" ]; then must systemctl daemon-reload; fi\n\
-                must systemctl enable raptor.service raptor-protect.service\n\
-                must systemctl restart raptor.service"
-            .to_owned(),
+        start: format!(
+            "if [ -n \"$changed\" ]; then must systemctl daemon-reload; fi\n\
+             must systemctl enable raptor.service raptor-protect.service {HANDOVER_UNIT}\n\
+             must systemctl restart raptor.service\n\
+             must systemctl --no-block start {HANDOVER_UNIT}"
+        ),
         stop: "systemctl stop raptor.service >/dev/null 2>&1 </dev/null 8>&-".to_owned(),
         revive: "systemctl --no-block start raptor.service >/dev/null 2>&1 </dev/null 8>&-"
             .to_owned(),
         // systemd remembers a failed unit after its file is gone, and monitoring would report it.
         remove: format!(
             "systemctl disable --now raptor.service || true; \
-             systemctl disable raptor-protect.service || true; rm -f {} {} {}; rmdir {} || true; \
+             systemctl disable --now {HANDOVER_UNIT} || true; \
+             systemctl disable raptor-protect.service || true; rm -f {} {} {} {}; rmdir {} || true; \
              systemctl daemon-reload; \
              systemctl reset-failed raptor.service raptor-protect.service || true",
             quote(&path),
             quote(&protection.path),
+            quote(&handover.path),
             quote(&drop_in_file(layout)),
             quote(&drop_in_directory(layout))
         ),
-        files: vec![ServiceFile { path, mode: 0o644, text }, protection],
+        files: vec![ServiceFile { path, mode: 0o644, text }, protection, handover],
     }
 }
 
@@ -213,6 +218,34 @@ fn plaintext_blocking_unit(layout: &InstallPaths) -> ServiceFile {
     );
     let path = layout.under_root("/etc/systemd/system/raptor-protect.service");
     ServiceFile { path, mode: 0o644, text }
+}
+
+/// Returns the systemd unit that makes the agent hand its data over at the start of a shutdown. The
+/// agent's own unit cannot do that, because it stops after Docker.
+fn handover_unit(layout: &InstallPaths) -> ServiceFile {
+    let text = format!(
+        "[Unit]\n\
+         Description=raptor: hand over the data of apps with failover before a shutdown\n\
+         After=raptor.service network-online.target {ENGINE_UNITS} {TASK_SLICE}\n\
+         \n\
+         [Service]\n\
+         Type=oneshot\n\
+         RemainAfterExit=yes\n\
+         ExecStart=/bin/sh -c :\n\
+         ExecStop=-/bin/sh -c '[ \"$$(systemctl is-system-running)\" != stopping ] || exec \"$$@\"' sh \
+         {binary} --home {home} agent hand-over\n\
+         TimeoutStopSec=6min\n\
+         \n\
+         [Install]\n\
+         WantedBy=multi-user.target\n",
+        home = layout.home(),
+        binary = layout.active_binary(),
+    );
+    ServiceFile {
+        path: layout.under_root(&format!("/etc/systemd/system/{HANDOVER_UNIT}")),
+        mode: 0o644,
+        text,
+    }
 }
 
 /// Returns a script that restarts the agent under whichever init system has its service.
@@ -254,18 +287,44 @@ fn openrc(layout: &InstallPaths) -> Service {
         layout.home()
     );
     let path = layout.under_root("/etc/init.d/raptor");
+    let handover = ServiceFile {
+        path: layout.under_root("/etc/init.d/raptor-handover"),
+        mode: 0o755,
+        text: format!(
+            "#!/sbin/openrc-run\n\
+             description=\"hand over the data of apps with failover before a shutdown\"\n\
+             \n\
+             depend() {{\n\
+             \tafter raptor docker\n\
+             }}\n\
+             \n\
+             start() {{\n\
+             \t:\n\
+             }}\n\
+             \n\
+             stop() {{\n\
+             \t[ \"$RC_GOINGDOWN\" != YES ] || {} --home {} agent hand-over || true\n\
+             }}\n",
+            layout.active_binary(),
+            layout.home()
+        ),
+    };
     Service {
         prepare: String::new(),
         while_waiting: String::new(),
         diagnose: log_tail_command(layout),
-        start: "must rc-update add raptor default\nmust rc-service raptor restart".to_owned(),
+        start: "must rc-update add raptor default\nmust rc-update add raptor-handover default\n\
+                must rc-service raptor restart\nmust rc-service raptor-handover start"
+            .to_owned(),
         stop: "rc-service raptor stop >/dev/null 2>&1 </dev/null 8>&-".to_owned(),
         revive: "rc-service raptor start >/dev/null 2>&1 </dev/null 8>&-".to_owned(),
         remove: format!(
-            "rc-service raptor stop || true; rc-update del raptor default || true; rm -f {}",
-            quote(&path)
+            "for name in raptor-handover raptor; do \
+             rc-service $name stop || true; rc-update del $name default || true; done; rm -f {} {}",
+            quote(&path),
+            quote(&handover.path)
         ),
-        files: vec![ServiceFile { path, mode: 0o755, text }],
+        files: vec![ServiceFile { path, mode: 0o755, text }, handover],
     }
 }
 

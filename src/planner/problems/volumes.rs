@@ -132,6 +132,12 @@ pub enum VolumeCondition<'a> {
     WitnessBesideOwner {
         volumes: &'a str,
     },
+    ZoneStopsApp {
+        volumes: &'a str,
+        zone: &'a str,
+        parties: &'a [&'a str],
+        has_standby_elsewhere: bool,
+    },
     ColdStandby {
         volumes: &'a str,
         standby: &'a str,
@@ -186,6 +192,7 @@ pub struct NamedSnapshot<'a> {
 #[allow(missing_docs, reason = "the wording below shows what each fact means")]
 pub enum FailoverObstacle {
     NoGrantors,
+    UnfitBucket { cause: String },
     OnOwner { cause: String },
     NoLease { owner: String, grantors: String },
     NotCopied { volume: String },
@@ -198,8 +205,12 @@ impl FailoverObstacle {
     pub fn cause(&self) -> String {
         match self {
             Self::NoGrantors => {
-                "it needs a standby that can run its services, and a third full member as witness"
+                "it needs a standby that can run its services, and a third full member or an S3 \
+                 backup target as witness"
                     .to_owned()
+            }
+            Self::UnfitBucket { cause } => {
+                format!("the backup bucket cannot be its witness: {cause}")
             }
             Self::OnOwner { cause } | Self::OnGrantor { cause } => cause.clone(),
             Self::NoLease { owner, grantors } => format!("{owner} gets no lease from {grantors}"),
@@ -214,6 +225,10 @@ impl FailoverObstacle {
             Self::NoGrantors => steps![
                 "add or bring back a full member, check `x-machines`, or set `failover: manual`"
             ],
+            Self::UnfitBucket { .. } => steps![
+                "use a bucket that supports conditional writes, add a third full member, or set \
+                 `failover: manual`"
+            ],
             Self::OnOwner { .. } => steps!["fix that, or set `failover: manual`"],
             Self::NoLease { .. } => steps![
                 "run `raptor members` to see which members are reachable",
@@ -225,7 +240,7 @@ impl FailoverObstacle {
             Self::HostDirectory { .. } => {
                 steps!["let raptor copy that directory, or mount it with `:ro`"]
             }
-            Self::OnGrantor { .. } => steps!["check the disks of the standby and the witness"],
+            Self::OnGrantor { .. } => steps!["check the standby's and the witness's storage"],
         }
     }
 }
@@ -394,7 +409,20 @@ impl VolumeCondition<'_> {
             Self::WitnessBesideOwner { volumes } => problem(
                 Reason::WitnessBesideOwner,
                 format!("{volumes} cannot fail over if the owner's host fails, because the witness runs there too"),
-                steps!["add a full member on a third host"],
+                steps!["add a full member on a third host, or an S3 backup target"],
+            )
+            .into_warning(),
+            Self::ZoneStopsApp { volumes, zone, parties, has_standby_elsewhere } => problem(
+                Reason::ZoneStopsApp,
+                format!(
+                    "{volumes}: the loss of the zone {zone} would stop the app, because it has {}",
+                    parties.join(" and ")
+                ),
+                if has_standby_elsewhere {
+                    steps!["add an S3 backup target or a full member in a third zone, which becomes the witness"]
+                } else {
+                    steps!["add a full member in another zone that can run the app, which becomes the standby"]
+                },
             )
             .into_warning(),
             Self::ColdStandby { volumes, standby, cause } => problem(

@@ -2,11 +2,12 @@
 
 pub mod lease;
 pub mod warm;
+pub mod zones;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_model::lease::{Lease, LeaseReport, LeaseTerms, OwnerTenure};
+use raptor_model::lease::{Grantor, Lease, LeaseReport, LeaseTerms, OwnerTenure};
 use raptor_model::service::Replicas;
 use raptor_model::snapshot::RepositoryReport;
 use raptor_model::{
@@ -100,7 +101,7 @@ pub(crate) fn keep_tasks_until_release(
     let reason = "`failover` cannot be turned off until the standby or the witness releases the lease; bring one \
          of them back, or evict both";
     if let Some(service) = kept.first()
-        && grantors.all().all(|node| lease.silent.contains(&node))
+        && grantors.all().all(|grantor| lease.silent.contains(&grantor))
     {
         let failure = AttemptFailure::new(service, reason.to_owned());
         plan.steps.push(Step::Fail { attempt: record.intent.desired.clone(), task: None, failure });
@@ -150,17 +151,17 @@ pub fn has_fresh_copies(
     })
 }
 
-/// The witness's knowledge about an unreachable owner, from which it decides on a failover.
+/// What the member that decides on a failover knows about an unreachable owner.
 #[derive(Debug, Clone, Copy)]
 pub struct UnreachableOwner {
-    /// The lease that the witness granted last, or `None` if there is none or the owner has
+    /// The lease that this member granted last, or `None` if there is none or the owner has
     /// released it.
     pub lease: Option<Lease>,
-    /// The time since the witness last granted that lease.
+    /// The time since this member last granted that lease.
     pub silence: Duration,
-    /// For how long the standby has been reachable without interruption, or `None` if it is
+    /// For how long the other grantor has been reachable without interruption, or `None` if it is
     /// unreachable.
-    pub standby_reachable_for: Option<Duration>,
+    pub grantor_reachable_for: Option<Duration>,
 }
 
 /// Returns the lease to revoke for a failover, or `None` if it is too early. `terms` are those in
@@ -169,7 +170,7 @@ pub struct UnreachableOwner {
 /// # Errors
 ///
 /// Fails with an explanation for the user if the owner had no lease on these terms, or if the
-/// standby is unreachable.
+/// other grantor is unreachable.
 pub fn plan_failover(
     terms: LeaseTerms,
     owner: UnreachableOwner,
@@ -177,11 +178,13 @@ pub fn plan_failover(
     let lease = owner.lease.filter(|lease| lease.terms == terms);
     let lease =
         lease.ok_or("its owner has not yet held a lease with the current standby, witness and `failover` setting")?;
-    let standby_reachable_for = owner.standby_reachable_for.ok_or("its standby is unreachable")?;
+    let reachable_for = owner.grantor_reachable_for.ok_or(match terms.grantors.witness {
+        Grantor::Member(_) => "its standby is unreachable",
+        Grantor::Bucket(_) => "its standby cannot read its lease from the backup bucket",
+    })?;
 
     // When a network partition heals, the owner needs some time to reconnect, too.
-    if owner.silence < terms.failover_delay() || standby_reachable_for < terms.failover_delay() / 4
-    {
+    if owner.silence < terms.failover_delay() || reachable_for < terms.failover_delay() / 4 {
         return Ok(None);
     }
     Ok(Some(lease))

@@ -46,7 +46,7 @@ pub use placement::{
 pub use relocations::MoveOutcome;
 pub use stall::{Pace, ProgressClocks};
 pub(crate) use standbys::ZONE_LABEL;
-pub use standbys::{choose_grantors, choose_standbys};
+pub use standbys::{BucketTests, choose_grantors, choose_standbys};
 pub use view::{
     AppView, Condition, DrainState, EXIT_UNKNOWN, FetchState, FetchView, HostResource, JobKind,
     JobRuns, ProgramState, ServiceDependency, ServiceTarget, TaskState, TaskView,

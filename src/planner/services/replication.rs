@@ -72,7 +72,7 @@ pub struct VolumeGroup {
     /// The volumes in the group. There is at least one.
     pub volumes: Vec<AppVolume>,
     /// The copy policy of each entry of `volumes`, in the same order.
-    policies: Vec<SnapshotPolicy>,
+    pub(crate) policies: Vec<SnapshotPolicy>,
 }
 
 impl VolumeGroup {
@@ -105,6 +105,11 @@ impl VolumeGroup {
     pub fn max_pause(&self) -> Duration {
         let longest_ms = self.policies.iter().filter_map(|policy| policy.pause_ms).max();
         longest_ms.map_or(DEFAULT_PAUSE, Duration::from_millis)
+    }
+
+    /// Returns whether any of the volumes asks for automatic failover.
+    pub fn asks_for_failover(&self) -> bool {
+        self.policies.iter().any(|policy| policy.failover_ms.is_some())
     }
 
     /// Returns the names of the services that mount any volume of the group.

@@ -13,6 +13,7 @@ use zeroize::Zeroizing;
 
 use crate::backup::BackupTargetError;
 use crate::backup::catalog::ARCHIVE_SIZE_MAX;
+use crate::backup::conditional::ConditionalStore;
 use crate::backup::http_backend::{CouchDb, WebDav};
 use crate::backup::s3::S3;
 use crate::backup::sftp::Sftp;
@@ -40,6 +41,10 @@ pub trait BackupBackend: Send + Sync {
     /// Returns a text in any format that contains the names of the target's files. The text is
     /// empty if the target cannot list them.
     async fn listing(&self) -> Result<Vec<u8>, BackupTargetError>;
+    /// Returns the target's conditional writes, or `None` if it is not an S3 bucket.
+    fn conditional(&self) -> Option<&dyn ConditionalStore> {
+        None
+    }
 }
 
 /// An opened backup target, and optionally one archive in it.

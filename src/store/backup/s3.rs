@@ -11,14 +11,18 @@ use object_store::client::{
 };
 use object_store::list::{PaginatedListOptions, PaginatedListStore as _};
 use object_store::path::Path;
-use object_store::{ClientOptions, HeaderValue, ObjectStoreExt as _, RetryConfig};
+use object_store::{
+    ClientOptions, HeaderValue, ObjectStore as _, ObjectStoreExt as _, PutMode, RetryConfig,
+    UpdateVersion,
+};
 use raptor_model::root_cause::innermost_message;
 use raptor_sys::http::{self, Client};
-use reqwest::header::{CONTENT_LENGTH, ETAG};
+use reqwest::header::{CONTENT_LENGTH, ETAG, IF_MATCH, IF_NONE_MATCH};
 use reqwest::{Method, StatusCode, Url};
 
 use crate::backup::BackupTargetError;
 use crate::backup::backend::{BackupBackend, Credentials};
+use crate::backup::conditional::{ConditionalStore, Versioned};
 use crate::backup::http_backend::{client, describe_failure};
 
 const REGION_DEFAULT: &str = "us-east-1";
@@ -129,12 +133,7 @@ impl S3 {
 #[async_trait]
 impl BackupBackend for S3 {
     async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupTargetError> {
-        let read = async { self.directory.get(&Path::from_url_path(name)?).await?.bytes().await };
-        match read.await {
-            Ok(bytes) => Ok(Some(bytes.into())),
-            Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(self.fail(&format!("read {name}"), &error)),
-        }
+        Ok(self.read(name).await?.map(|object| object.bytes))
     }
 
     async fn put(&self, name: &str, bytes: &[u8]) -> Result<(), BackupTargetError> {
@@ -176,6 +175,48 @@ impl BackupBackend for S3 {
             Err(error) => Err(self.fail(&format!("remove {name}"), &error)),
         }
     }
+
+    fn conditional(&self) -> Option<&dyn ConditionalStore> {
+        Some(self)
+    }
+}
+
+#[async_trait]
+impl ConditionalStore for S3 {
+    async fn read(&self, name: &str) -> Result<Option<Versioned>, BackupTargetError> {
+        let read = async {
+            let object = self.directory.get(&Path::from_url_path(name)?).await?;
+            let version = object.meta.e_tag.clone().unwrap_or_default();
+            Ok(Versioned { bytes: object.bytes().await?.into(), version })
+        };
+        match read.await {
+            Ok(object) => Ok(Some(object)),
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(error) => Err(self.fail(&format!("read {name}"), &error)),
+        }
+    }
+
+    async fn write_if(
+        &self,
+        name: &str,
+        version: Option<&str>,
+        bytes: Vec<u8>,
+    ) -> Result<bool, BackupTargetError> {
+        let mode = version.map_or(PutMode::Create, |version| {
+            PutMode::Update(UpdateVersion { e_tag: Some(version.to_owned()), version: None })
+        });
+        let write = async {
+            self.directory.put_opts(&Path::from_url_path(name)?, bytes.into(), mode.into()).await
+        };
+        match write.await {
+            Ok(_) => Ok(true),
+            Err(
+                object_store::Error::AlreadyExists { .. }
+                | object_store::Error::Precondition { .. },
+            ) => Ok(false),
+            Err(error) => Err(self.fail(&format!("write {name}"), &error)),
+        }
+    }
 }
 
 /// Sends the requests of `object_store` with raptor's HTTP client.
@@ -203,20 +244,25 @@ impl HttpService for Transport {
             request.headers_mut().insert("content-md5", checksum);
         }
 
+        let is_conditional =
+            [IF_MATCH, IF_NONE_MATCH].iter().any(|name| request.headers().contains_key(name));
         let sent = self.0.send_request(request.map(|_| body)).await;
         let response = sent.map_err(|error| failed(error.to_string()))?;
         let is_missing = response.status == StatusCode::NOT_FOUND && !is_upload;
-        if !response.status.is_success() && !is_missing {
+        // Amazon responds with 409 to one of two concurrent conditional writes.
+        let is_unmet = is_conditional
+            && matches!(response.status, StatusCode::PRECONDITION_FAILED | StatusCode::CONFLICT);
+        if !response.status.is_success() && !is_missing && !is_unmet {
             return Err(failed(describe_failure(&response)));
         }
 
-        // raptor uses no metadata, but `object_store` fails if these headers are missing, or if
-        // others are malformed.
+        // `object_store` fails if these headers are missing, or if others are malformed.
         let length = response.body.len();
+        let version = response.headers.get(ETAG).cloned();
         let mut converted = HttpResponse::new(response.body.into());
         *converted.status_mut() = response.status;
         converted.headers_mut().insert(CONTENT_LENGTH, length.into());
-        converted.headers_mut().insert(ETAG, HeaderValue::from_static("\"\""));
+        converted.headers_mut().insert(ETAG, version.unwrap_or(HeaderValue::from_static("\"\"")));
         Ok(converted)
     }
 }

@@ -4,6 +4,7 @@ pub(crate) mod address_change;
 pub(crate) mod agent_restart;
 mod artefact;
 mod bans;
+mod bucket;
 mod chaos;
 mod cloud;
 mod compose;
@@ -23,6 +24,7 @@ mod forky;
 mod guards;
 mod harness;
 mod healing;
+mod host_directories;
 pub(crate) mod host_keys;
 mod hypervisors;
 pub(crate) mod image;
@@ -140,7 +142,7 @@ fn names(members: &[Value]) -> Vec<String> {
 fn traces(host: &Container) -> String {
     host.sh("for place in /usr/local/lib/raptor /usr/local/bin/raptor /var/lib/raptor \
          /etc/cron.d/raptor /etc/systemd/system/raptor.service \
-         /etc/systemd/system/raptor-protect.service; do
+         /etc/systemd/system/raptor-protect.service /etc/systemd/system/raptor-handover.service; do
              if [ -e \"$place\" ] || [ -L \"$place\" ]; then echo \"$place\"; fi
          done
          for process in /proc/[0-9]*; do

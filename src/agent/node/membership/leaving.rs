@@ -86,8 +86,8 @@ impl Core {
         let mut leases = self.committed.apps.values().flat_map(|app| app.possible_grantors());
         leases.any(|(owner, grantors)| {
             neighbours.contains(&owner)
-                && grantors.all().any(|node| node == self.me())
-                && grantors.all().any(is_unreachable)
+                && grantors.members().any(|node| node == self.me())
+                && grantors.members().any(is_unreachable)
         })
     }
 

@@ -12,9 +12,11 @@ use std::{fs, io};
 use futures_util::FutureExt as _;
 use raptor_api::AgentError;
 use raptor_api::snapshots::RequestLease;
-use raptor_model::lease::{Lease, LeaseAction, LeaseReport, LeaseState, LeaseTerms};
+use raptor_model::lease::{
+    BucketId, BucketTest, Grantor, Lease, LeaseAction, LeaseReport, LeaseState, LeaseTerms,
+};
 use raptor_model::snapshot::RepositoryId;
-use raptor_model::{AppName, AppRecord, AppRecords, Moment, NodeId, TaskPhase};
+use raptor_model::{AppName, AppRecord, AppRecords, Moment, TaskPhase};
 use raptor_planner::services::failover::lease::{LeaseHolder, LeaseHolderRecord};
 use raptor_planner::services::failover::{
     lease_terms, may_fail_over, needs_lease, shared_volume_obstacle, tenure,
@@ -32,10 +34,12 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::view::ClusterView;
-use crate::scheduler::membership::{ClusterMember, Membership};
+use crate::scheduler::membership::Membership;
 use crate::tasks::gate::lease_path;
 use crate::tasks::known_task::KnownTask;
 use crate::tasks::task_spec::with_memory_directory;
+use crate::volumes::failover::bucket::{self, Bucket};
+use crate::volumes::failover::shutdown::is_shutting_down;
 use crate::volumes::restore::stopping::tasks_using_volumes;
 use crate::volumes::{VolumeContext, write_json};
 
@@ -253,7 +257,7 @@ impl Controller for LeaseKeepers {
 
 /// The outcome of one lease request to one grantor.
 struct GrantorResponse {
-    grantor: NodeId,
+    grantor: Grantor,
     lease: Lease,
     /// The system's uptime when the request was sent.
     requested_at: Moment,
@@ -278,7 +282,9 @@ struct LeaseKeeper {
     /// The system's uptime when this keeper began to request the current lease.
     since: Moment,
     /// The system's uptime when each grantor last granted the current lease.
-    granted_at: BTreeMap<NodeId, Moment>,
+    granted_at: BTreeMap<Grantor, Moment>,
+    /// The last request to a bucket, and the system's uptime when it was sent.
+    last_bucket_request: Option<((Lease, LeaseAction), Moment)>,
 }
 
 impl LeaseKeeper {
@@ -295,6 +301,7 @@ impl LeaseKeeper {
             requests: JoinSet::new(),
             since: uptime(),
             granted_at: BTreeMap::new(),
+            last_bucket_request: None,
         }
     }
 
@@ -350,7 +357,12 @@ impl LeaseKeeper {
         let apps = self.agent.cluster.apps_with_removed();
         self.stored.get_or_insert(holder.record());
 
-        let is_removed = |node| seen.members.contains_key(&me) && !seen.members.contains_key(&node);
+        let is_removed = |grantor| match grantor {
+            Grantor::Member(node) => {
+                seen.members.contains_key(&me) && !seen.members.contains_key(&node)
+            }
+            Grantor::Bucket(bucket) => !is_backup_target(&self.agent, bucket),
+        };
         // The grantors may not know of a removal, so the fence stays armed until the tasks have
         // stopped.
         let is_stopping = record.is_removed() && self.is_needed(record);
@@ -368,13 +380,14 @@ impl LeaseKeeper {
         // Release the lease of an evicted grantor at once, without waiting for a coordinator.
         let wanted = lease_terms(&self.app, record, me)
             .filter(|terms| !terms.grantors.all().any(is_removed));
+        let is_suspended = self.shared.is_suspended() || is_shutting_down(&self.agent);
         let obstacle = if wanted.is_some() { self.obstacle(&apps) } else { None };
-        let wanted = if self.shared.is_suspended() || obstacle.is_some() { None } else { wanted };
+        let wanted = if is_suspended || obstacle.is_some() { None } else { wanted };
 
         // A lease begins only when a request is due, so that a grantor that revokes every new lease
         // causes no flood.
         let is_due = self.next_request_at <= Instant::now();
-        let next = wanted.filter(|terms| is_due && can_begin(terms, &seen));
+        let next = wanted.filter(|terms| is_due && can_begin(&self.agent, terms, &seen));
         let stored = self.save_record(holder, next).await;
         if is_due || stored.is_err() {
             self.store_error = stored.err().map(|error| format!("it cannot be stored: {error}"));
@@ -395,7 +408,7 @@ impl LeaseKeeper {
         // Without a fence nothing may fail over.
         let request = holder.request(if fence_update.is_ok() { wanted } else { None });
         if is_due || (request.is_some() && request != self.last_request) {
-            self.send_request(request);
+            self.send_request(request, expiry);
         }
 
         let error = fence_update.err().map(|error| format!("its fence does not work: {error}"));
@@ -492,8 +505,8 @@ impl LeaseKeeper {
 
     /// Sends `request`, if there is one, to all grantors in the background, and schedules the next
     /// request. Earlier responses are not awaited, because a request that hangs says nothing about
-    /// the next request.
-    fn send_request(&mut self, request: Option<(Lease, LeaseAction)>) {
+    /// the next request. `expiry` is when the lease ends.
+    fn send_request(&mut self, request: Option<(Lease, LeaseAction)>, expiry: Moment) {
         let interval = request.map_or(IDLE_INTERVAL, |(lease, _)| lease.terms.renewal_interval());
         self.last_request = request;
         self.next_request_at = Instant::now() + interval;
@@ -501,19 +514,49 @@ impl LeaseKeeper {
         let Some((lease, action)) = request else { return };
         let repository = RepositoryId { app: self.app.clone(), owner: self.agent.cluster.me() };
         for grantor in lease.terms.grantors.all() {
+            if let Grantor::Bucket(_) = grantor {
+                if !self.is_bucket_request_due(grantor, lease, action) {
+                    continue;
+                }
+                self.last_bucket_request = Some(((lease, action), uptime()));
+            }
+
             let agent = self.agent.clone();
             let request = RequestLease { repository: repository.clone(), lease, action };
             let requested_at = uptime();
             self.requests.spawn(async move {
-                let response = timeout(10 * interval, agent.api.call(grantor, &request)).await;
-                GrantorResponse {
-                    grantor,
-                    lease,
-                    requested_at,
-                    state: response.ok().and_then(Result::ok),
-                }
+                let call = async {
+                    match grantor {
+                        Grantor::Member(node) => agent.api.call(node, &request).await.ok(),
+                        Grantor::Bucket(id) => {
+                            let call =
+                                async { Bucket::open(&agent, id)?.request(&request, expiry).await };
+                            let log =
+                                |error: &_| tracing::warn!(%error, "the bucket grants no lease");
+                            call.await.inspect_err(log).ok()
+                        }
+                    }
+                };
+                let response = timeout(10 * interval, call).await;
+                GrantorResponse { grantor, lease, requested_at, state: response.ok().flatten() }
             });
         }
+    }
+
+    /// Returns whether the `bucket` must get this request now. While the standby renews the lease, the
+    /// bucket is only checked now and then.
+    fn is_bucket_request_due(&self, bucket: Grantor, lease: Lease, action: LeaseAction) -> bool {
+        let terms = lease.terms;
+        let Some((request, sent_at)) = self.last_bucket_request else { return true };
+        let has_granted_within = |grantor: Grantor, limit: Duration| {
+            self.granted_at.get(&grantor).is_some_and(|at| uptime().since(*at) < limit)
+        };
+
+        let is_idle = action == LeaseAction::Renew
+            && has_granted_within(terms.grantors.standby.into(), 2 * terms.renewal_interval())
+            && has_granted_within(bucket, bucket::IDLE_INTERVAL);
+        request != (lease, action)
+            || (!is_idle && uptime().since(sent_at) >= terms.bucket_renewal_interval())
     }
 
     /// Reports which grantors have granted `lease` recently, and which have not.
@@ -521,12 +564,20 @@ impl LeaseKeeper {
         let Some(Lease { terms, .. }) = lease else { return LeaseReport::default() };
         let grantors = terms.grantors;
         let recent_window = 6 * terms.renewal_interval();
-        let is_recent = |at: &Moment| uptime().since(*at) < recent_window;
+        let is_recent = |grantor: &Grantor| {
+            let window = match grantor {
+                Grantor::Member(_) => recent_window,
+                Grantor::Bucket(_) => {
+                    recent_window + bucket::IDLE_INTERVAL.max(terms.bucket_renewal_interval())
+                }
+            };
+            self.granted_at.get(grantor).is_some_and(|at| uptime().since(*at) < window)
+        };
 
         let (granted_by, mut silent): (BTreeSet<_>, BTreeSet<_>) =
-            grantors.all().partition(|node| self.granted_at.get(node).is_some_and(is_recent));
+            grantors.all().partition(is_recent);
         // The grantors of a new lease have not had time to respond.
-        if is_recent(&self.since) {
+        if uptime().since(self.since) < recent_window {
             silent.clear();
         }
         LeaseReport { grantors: Some(grantors), granted_by, silent, ..LeaseReport::default() }
@@ -552,9 +603,20 @@ fn fencing_obstacle(task: &KnownTask) -> Option<String> {
 
 /// Returns whether a lease with `terms` may begin, which needs both its standby and its witness to
 /// be reachable. A lease that nobody renews would only stop the tasks.
-fn can_begin(terms: &LeaseTerms, seen: &Membership) -> bool {
-    terms
-        .grantors
-        .all()
-        .all(|node| seen.members.get(&node).is_some_and(ClusterMember::is_reachable))
+fn can_begin(agent: &VolumeContext, terms: &LeaseTerms, seen: &Membership) -> bool {
+    terms.grantors.all().all(|grantor| match grantor {
+        Grantor::Member(node) => seen
+            .members
+            .get(&node)
+            .is_some_and(|member| member.is_reachable() && !member.is_restarting),
+        Grantor::Bucket(bucket) => {
+            agent.tasks.copies.borrow().bucket_tests.get(&bucket) == Some(&BucketTest::Passed)
+        }
+    })
+}
+
+fn is_backup_target(agent: &VolumeContext, bucket: BucketId) -> bool {
+    let document = agent.cluster.document();
+    let mut targets = document.backups.config.targets.values();
+    targets.any(|target| BucketId::of_target(&target.url) == Some(bucket))
 }

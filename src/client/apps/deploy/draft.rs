@@ -103,7 +103,7 @@ impl<'a> Selection<'a> {
         let networks = members
             .map(|member| (member.id, MemberNetwork::of(member, &cluster.machines)))
             .collect();
-        require_witness(&spec, &networks)?;
+        require_witness(&spec, &networks, cluster.has_backup_bucket)?;
 
         let renewed =
             if kept.is_empty() { only.clone() } else { app.services.into_keys().collect() };

@@ -43,6 +43,8 @@ pub(super) struct ClusterFacts {
     pub(super) machines: MachineRecords,
     pub(super) members: Vec<Member>,
     pub(super) secrets: AppSecrets,
+    /// Whether a backup target is an S3 bucket, which can be a witness.
+    pub(super) has_backup_bucket: bool,
 }
 
 impl ClusterFacts {

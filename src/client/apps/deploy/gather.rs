@@ -14,6 +14,7 @@ use crate::apps::app_secrets::AppSecrets;
 use crate::apps::deploy::draft::Selection;
 use crate::apps::deploy::facts::{ClusterFacts, DeployFacts, Project};
 use crate::apps::deploy::first_copies::CopyChange;
+use crate::apps::failover::has_backup_bucket;
 use crate::apps::image_volumes::abandoned_volume_risks;
 use crate::apps::images::ImagePins;
 use crate::apps::live_merge::find_live_merges;
@@ -44,6 +45,7 @@ pub(super) async fn gather(
         machines: document.machines(),
         secrets: fetch_secrets(session, connection, document, app).await?,
         members: client.members().await?,
+        has_backup_bucket: has_backup_bucket(document),
     };
 
     let selection = Selection::new(project, &cluster)?;

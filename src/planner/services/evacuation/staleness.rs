@@ -44,7 +44,7 @@ impl ClusterReachability<'_> {
         let mut found = BTreeSet::new();
         for (_, grantors) in apps.values().flat_map(|app| app.possible_grantors()) {
             if unreachable.contains(&grantors.standby)
-                && !self.reachable.contains(&grantors.witness)
+                && grantors.witness.member().is_none_or(|node| !self.reachable.contains(&node))
             {
                 found.insert(grantors.standby);
             }

@@ -463,7 +463,7 @@ fn minority_that_was_down_does_not_know_what_was_deployed() {
 #[test]
 fn unreachable_standby_and_witness_may_have_failed_over() {
     let mut departure = removing(&[]);
-    let grantors = Grantors { standby: node(STANDBY), witness: node(THIRD) };
+    let grantors = Grantors { standby: node(STANDBY), witness: node(THIRD).into() };
     departure.shop().ownership.grantors.insert(node(OWNER), grantors);
 
     assert_eq!(unknown(&departure.apps, &[OWNER, 4, 5, 6, 7], &[]), [STANDBY]);

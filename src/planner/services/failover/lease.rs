@@ -9,6 +9,7 @@
 //! To change the terms, the owner first has one grantor record that it will never agree to a
 //! failover under the old lease. Then the owner begins a new lease.
 
+pub mod bucket;
 #[cfg(test)]
 mod simulation;
 
@@ -123,8 +124,8 @@ impl LeaseHolder {
     }
 }
 
-/// The state of a lease that a grantor (the standby or the witness) keeps on its disk, for one
-/// owner and app.
+/// The state of a lease that a grantor (the standby or the witness) stores, for one owner and
+/// app.
 ///
 /// A change must be on disk before the grantor tells any other member about it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -172,7 +173,7 @@ impl GrantorRecord {
     /// Returns the record that grants a revoked lease again, or `None` if the lease is not revoked
     /// or `silence` is shorter than the failover timeout.
     ///
-    /// Only the witness may call this, and only if the owner is back and the failover has not
+    /// Only the member that decides on the failover may call this, and only if the owner is back and the failover has not
     /// happened.
     pub fn reinstated(self, silence: Duration) -> Option<Self> {
         if self.revoked(self.lease, silence) == Some(self) {

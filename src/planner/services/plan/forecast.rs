@@ -2,15 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raptor_model::lease::Grantor;
 use raptor_model::snapshot::{RepositoryReport, VolumeProtectionStatus};
 use raptor_model::{AppName, AppRecord, AppRecords, Name, NodeId, Purpose, ServiceName, Timestamp};
 use serde::{Deserialize, Serialize};
 
+use crate::services::failover::lease_terms;
 use crate::services::host_directories::is_original;
 use crate::services::plan::dry_run::simulate_until_settled;
 use crate::services::plan::placement::able_members;
 use crate::services::plan::{AppView, MemberViews, ServicePlan};
-use crate::services::replication::{latest_copy, volume_groups};
+use crate::services::replication::{VolumeGroup, latest_copy, volume_groups};
 use crate::services::volumes::{app_data_locations, data_name, volumes_of};
 
 /// The cluster as the coordinator sees it, and the members that are assumed to die.
@@ -106,10 +108,15 @@ impl AssumedFailure<'_> {
 
         let plans = self.settle(&mut views);
         for (app, view) in self.views {
+            let fenced = self.services_without_lease(app);
             for (service, _) in view.services() {
                 let before = self.task_members(view, service);
-                let after = self.task_members(&views[app], service);
+                let mut after = self.task_members(&views[app], service);
                 let waits = match plans.get(app) {
+                    _ if fenced.contains(service) => {
+                        after.clear();
+                        Some("its member gets no lease from its standby or its witness".to_owned())
+                    }
                     Some(plan) => {
                         let waiting =
                             plan.waiting.iter().find(|waiting| waiting.service == *service);
@@ -145,6 +152,21 @@ impl AssumedFailure<'_> {
             return BTreeMap::new();
         }
         simulate_until_settled(views, &members)
+    }
+
+    /// Returns the services that a surviving owner would stop, because both of its grantors die.
+    fn services_without_lease(&self, app: &AppName) -> BTreeSet<ServiceName> {
+        let Some(record) = self.records.get(app) else { return BTreeSet::new() };
+        let dies =
+            |grantor: Grantor| grantor.member().is_some_and(|node| self.dead.contains(&node));
+
+        let mut groups = volume_groups(app, record);
+        groups.retain(|group| {
+            let terms = lease_terms(app, record, group.owner);
+            !self.dead.contains(&group.owner)
+                && terms.is_some_and(|terms| terms.grantors.all().all(dies))
+        });
+        groups.iter().flat_map(VolumeGroup::services).cloned().collect()
     }
 
     fn volumes_that_lose_copies(&self) -> BTreeSet<String> {
@@ -276,7 +298,7 @@ impl AssumedFailure<'_> {
         status: &VolumeProtectionStatus,
     ) -> Option<NodeId> {
         let grantors = record.ownership.grantors.get(&owner)?;
-        let both_survive = grantors.all().all(|node| !self.dead.contains(&node));
+        let both_survive = grantors.members().all(|node| !self.dead.contains(&node));
         if both_survive && status.failover.as_ref()?.is_ready {
             Some(grantors.standby)
         } else {

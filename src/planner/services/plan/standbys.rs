@@ -1,8 +1,8 @@
 //! Chooses the members that keep the snapshots of a volume group, and those that grant its lease.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::lease::Grantors;
+use raptor_model::lease::{BucketId, BucketTest, Grantor, Grantors};
 use raptor_model::{NodeId, Purpose};
 
 use crate::services::plan::placement::{MemberView, MemberViews};
@@ -11,6 +11,9 @@ use crate::services::replication::VolumeGroup;
 
 /// Members with the same value of this label may fail together.
 pub(crate) const ZONE_LABEL: &str = "zone";
+
+/// The results of each reporting member's tests of the backup buckets.
+pub type BucketTests<'a> = BTreeMap<NodeId, &'a BTreeMap<BucketId, BucketTest>>;
 
 /// Chooses the members that store the snapshots of `group`. `current` are its standbys so far.
 ///
@@ -45,14 +48,18 @@ pub fn choose_standbys(
             && !member.is_stand_in
     });
     candidates.sort_by_key(|(node, member)| {
+        let lacks_docker = !member.has_docker && targets.iter().any(|target| target.needs_docker);
+        let shares_zone = share_zone(member, owner);
         (
             unfit.contains(node) || member.is_disk_full,
             member.is_drained,
             !fits(**node, member),
+            // It is unknown whether an unreachable member has Docker.
+            group.asks_for_failover() && (shares_zone || (lacks_docker && member.is_alive)),
             !current.contains(node),
-            !member.has_docker && targets.iter().any(|target| target.needs_docker),
+            lacks_docker,
             member.architecture != owner.architecture,
-            member.labels.get(ZONE_LABEL) == owner.labels.get(ZONE_LABEL),
+            shares_zone,
             // Preferring the next higher id spreads the copies of different owners over the
             // members.
             **node < group.owner,
@@ -91,9 +98,10 @@ fn can_run(targets: &[&ServiceTarget], node: NodeId, member: &MemberView) -> boo
 
 /// Chooses the standby and the witness that grant the lease of the owner of `group`.
 ///
-/// The standby is one of `standbys` that can run the services, and the witness is a third, full
-/// member. Returns `None` if either is missing. `absent` are the members that have been unreachable
-/// for long. The `current` grantors are kept while the owner is unreachable.
+/// The standby is one of `standbys` that can run the services. The witness is a full member in a third
+/// zone, or else a bucket, or else any third full member. Returns `None` if either is missing.
+/// `absent` are the members that have been unreachable for long. The `current` grantors are kept
+/// while the owner is unreachable.
 pub fn choose_grantors(
     group: &VolumeGroup,
     standbys: &BTreeSet<NodeId>,
@@ -101,6 +109,7 @@ pub fn choose_grantors(
     view: &AppView,
     members: &MemberViews,
     absent: &BTreeSet<NodeId>,
+    bucket_tests: &BucketTests<'_>,
 ) -> Option<Grantors> {
     let Some(owner) = members.get(&group.owner).filter(|owner| owner.is_alive) else {
         return current;
@@ -118,30 +127,69 @@ pub fn choose_grantors(
                 || !targets.iter().any(|target| target.needs_docker)
         })
         .min_by_key(|(node, member)| {
-            (absent.contains(node), !is_current(node), !member.is_alive)
+            (absent.contains(node), share_zone(member, owner), !is_current(node), !member.is_alive)
         })?;
 
-    let is_current = |node: &NodeId| current.is_some_and(|grantors| grantors.witness == *node);
-    let (witness, _) = others()
+    let is_current =
+        |node: &NodeId| current.is_some_and(|grantors| grantors.witness.member() == Some(*node));
+    let third = others()
         .filter(|(node, member)| {
             *node != standby && member.role.may(Purpose::GrantLeases) && !absent.contains(node)
         })
         .filter(|(node, member)| member.is_alive || is_current(node))
         .min_by_key(|(node, member)| {
-            let shares_zone =
-                |other: &MemberView| member.labels.get(ZONE_LABEL) == other.labels.get(ZONE_LABEL);
             // A witness that dies together with the owner prevents the failover.
             (
                 member.host == owner.host,
                 member.host == standby_member.host,
                 member.is_drained || member.is_stand_in,
-                shares_zone(owner),
+                share_zone(member, owner),
                 !is_current(node),
-                shares_zone(standby_member),
+                share_zone(member, standby_member),
                 **node < group.owner,
             )
-        })?;
-    Some(Grantors { standby: *standby, witness: *witness })
+        });
+
+    let is_independent = |member: &MemberView| {
+        let others = [owner, standby_member];
+        others.into_iter().all(|other| !share_zone(member, other) && member.host != other.host)
+    };
+    let witness = match (third, choose_bucket([group.owner, *standby], current, bucket_tests)) {
+        (Some((node, member)), bucket) if bucket.is_none() || is_independent(member) => {
+            Grantor::Member(*node)
+        }
+        (_, bucket) => Grantor::Bucket(bucket?),
+    };
+    Some(Grantors { standby: *standby, witness })
+}
+
+fn share_zone(one: &MemberView, other: &MemberView) -> bool {
+    one.labels.get(ZONE_LABEL) == other.labels.get(ZONE_LABEL)
+}
+
+/// Chooses a bucket that has passed the tests of both the owner and the standby.
+///
+/// The current bucket stays while it merely fails, because it is needed most when a site is cut off. A
+/// member lists each configured bucket from its first report on, so a missing bucket has been removed.
+fn choose_bucket(
+    pair: [NodeId; 2],
+    current: Option<Grantors>,
+    tests: &BucketTests<'_>,
+) -> Option<BucketId> {
+    if let Some(Grantors { witness: Grantor::Bucket(bucket), .. }) = current {
+        let mut reports = pair.iter().filter_map(|node| tests.get(node));
+        if reports.all(|report| report.get(&bucket) != Some(&BucketTest::IgnoresConditions))
+            && tests.values().any(|report| report.contains_key(&bucket))
+        {
+            return Some(bucket);
+        }
+    }
+
+    let has_passed = |node, bucket| {
+        tests.get(node).is_some_and(|report| report.get(bucket) == Some(&BucketTest::Passed))
+    };
+    let mut buckets = tests.get(&pair[0])?.keys();
+    buckets.find(|bucket| pair.iter().all(|node| has_passed(node, *bucket))).copied()
 }
 
 #[cfg(test)]
@@ -194,9 +242,17 @@ mod tests {
 
     #[test]
     fn witness_is_a_third_full_member_and_stays_until_it_has_been_away_for_long() {
-        let pair = |witness| Some(Grantors { standby: node(2), witness: node(witness) });
+        let pair = |witness| Some(Grantors { standby: node(2), witness: node(witness).into() });
         let choose = |(group, view, members), current, absent: &[u64]| {
-            choose_grantors(&group, &nodes(&[2]), current, &view, &members, &nodes(absent))
+            choose_grantors(
+                &group,
+                &nodes(&[2]),
+                current,
+                &view,
+                &members,
+                &nodes(absent),
+                &[].into(),
+            )
         };
         let without = |dead| cluster(4, move |number, member, _| member.is_alive = number != dead);
         assert_eq!(choose(without(3), None, &[]), pair(4));
@@ -213,16 +269,64 @@ mod tests {
     }
 
     #[test]
+    fn bucket_is_the_witness_if_it_passes_both_tests_and_no_member_is_in_a_third_zone() {
+        use BucketTest::{Failed, IgnoresConditions, Passed};
+        let id = BucketId::of_target("s3://backups").unwrap();
+        let bucket = Some(Grantor::Bucket(id));
+        let third = Some(Grantor::Member(node(3)));
+        let choose = |zones: &[&str], current: Option<Grantor>, tests: &[BucketTest]| {
+            let (group, view, members) = cluster(zones.len() as u64, |number, member, _| {
+                member.labels.insert("zone".into(), zones[number as usize - 1].into());
+            });
+            let tests: Vec<_> = tests.iter().map(|test| [(id, test.clone())].into()).collect();
+            let tests = (1..).map(node).zip(&tests).collect();
+            let current = current.map(|witness| (node(2), witness).into());
+            choose_grantors(&group, &nodes(&[2]), current, &view, &members, &nodes(&[]), &tests)
+                .map(|grantors| grantors.witness)
+        };
+        let failed = || Failed("timeout".to_owned());
+
+        assert_eq!(choose(&["a", "b"], None, &[Passed, Passed]), bucket);
+        assert_eq!(choose(&["a", "b", "a"], third, &[Passed, Passed]), bucket);
+        assert_eq!(choose(&["a", "b", "c"], bucket, &[Passed, Passed]), third);
+        assert_eq!(choose(&["a", "b", "a"], third, &[Passed, failed()]), third);
+        assert_eq!(choose(&["a", "b"], None, &[Passed]), None);
+        assert_eq!(choose(&["a", "b"], bucket, &[failed()]), bucket);
+        assert_eq!(choose(&["a", "b"], bucket, &[Passed, IgnoresConditions]), None);
+        assert_eq!(choose(&["a", "b", "a"], bucket, &[]), third);
+    }
+
+    #[test]
+    fn standby_for_a_failover_moves_to_another_zone() {
+        let (mut group, view, members) = cluster(3, |number, member, _| {
+            member.labels.insert("zone".into(), if number == 3 { "far" } else { "home" }.into());
+        });
+        let choose = |group: &_| choose_standbys(group, &nodes(&[2]), &view, &members, &nodes(&[]));
+        assert_eq!(choose(&group), nodes(&[2]));
+
+        group.policies[0].failover_ms = Some(60_000);
+
+        assert_eq!(choose(&group), nodes(&[3]));
+    }
+
+    #[test]
     fn stand_in_is_no_standby_and_witness_is_on_a_third_host() {
         assert_eq!(chosen(3, &[2], &[], |number, member, _| member.is_stand_in = number == 2), [3]);
 
         for host in [1, 2] {
             let (group, view, mut members) = cluster(4, |_, _, _| {});
             members.get_mut(&node(3)).unwrap().host = node(host);
-            let current = Some(Grantors { standby: node(2), witness: node(3) });
-            let chosen =
-                choose_grantors(&group, &nodes(&[2]), current, &view, &members, &nodes(&[]));
-            assert_eq!(chosen.unwrap().witness, node(4));
+            let current = Some(Grantors { standby: node(2), witness: node(3).into() });
+            let chosen = choose_grantors(
+                &group,
+                &nodes(&[2]),
+                current,
+                &view,
+                &members,
+                &nodes(&[]),
+                &[].into(),
+            );
+            assert_eq!(chosen.unwrap().witness, node(4).into());
         }
     }
 

@@ -83,7 +83,8 @@ pub fn assess_protection(
 
         // A standby on the owner's host gets the warning below.
         if let Some(grantors) = record.ownership.grantors.get(&group.owner)
-            && host_groups.are_on_same_host(grantors.witness, group.owner)
+            && let Some(witness) = grantors.witness.member()
+            && host_groups.are_on_same_host(witness, group.owner)
             && !host_groups.are_on_same_host(grantors.standby, group.owner)
         {
             warnings.push(witness_beside_owner(&group));

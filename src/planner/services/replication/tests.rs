@@ -779,6 +779,8 @@ fn shop_that_fails_over() -> AppRecord {
     let mut record = shop();
     let mut spec = record.spec(&"a".into()).unwrap().clone();
     spec.copy_policies.entry("db".to_owned()).or_default().failover_ms = Some(120_000);
+    spec.services.get_mut("db").unwrap().mounts.truncate(2);
+    record.owners.retain(|key, _| key.as_str().starts_with("shop_"));
     record.intent.revisions.insert("b".into(), json!(spec).to_string().into());
     record.ownership.grantors.insert(node(1), (node(2), node(3)).into());
     AppRecord {
@@ -847,7 +849,8 @@ fn switching_failover_off_stops_no_task_before_the_lease_is_released() {
 
     let released = LeaseReport::default();
     let held = LeaseReport { grantors: Some((node(2), node(3)).into()), ..released.clone() };
-    let unreachable = LeaseReport { silent: [node(2), node(3)].into(), ..held.clone() };
+    let unreachable =
+        LeaseReport { silent: [node(2).into(), node(3).into()].into(), ..held.clone() };
     assert_eq!(steps("a", 1, &held), []);
     assert_eq!(steps("a", 1, &released), drain);
     assert!(matches!(steps("a", 1, &unreachable)[..], [Step::Fail { .. }]));
@@ -865,7 +868,7 @@ fn failover_needs_silence_and_a_fresh_copy() {
         let owner = UnreachableOwner {
             lease: Some(Lease { serial: 1, terms }),
             silence: MINUTE * silent,
-            standby_reachable_for: Some(MINUTE * standby),
+            grantor_reachable_for: Some(MINUTE * standby),
         };
         plan_failover(terms, owner).map(|lease| lease.is_some()).ok()
     };
@@ -925,13 +928,19 @@ fn status_says_whether_a_volume_would_fail_over_and_why_not() {
         (volumes[0].failover.as_ref().unwrap().is_ready, problems.concat())
     };
     let grantors = Some(record.ownership.grantors[&node(1)]);
-    let held =
-        LeaseReport { grantors, granted_by: [node(2), node(3)].into(), ..LeaseReport::default() };
+    let held = LeaseReport {
+        grantors,
+        granted_by: [node(2).into(), node(3).into()].into(),
+        ..LeaseReport::default()
+    };
     assert_eq!(look(Some(held.clone()), None), (true, String::new()));
     let (is_ready, problems) = look(None, None);
     assert!(is_ready && problems.contains("It fails over to b at about 14:08:55"), "{problems}");
-    let half =
-        LeaseReport { granted_by: [node(2)].into(), silent: [node(3)].into(), ..held.clone() };
+    let half = LeaseReport {
+        granted_by: [node(2).into()].into(),
+        silent: [node(3).into()].into(),
+        ..held.clone()
+    };
     let expired = LeaseReport { granted_by: [].into(), is_expired: true, ..held.clone() };
     for (lease, error, expected) in [
         (Some(half), None, "cannot fail over: a gets no lease from c"),
@@ -980,7 +989,10 @@ fn former_standby_keeps_its_copy_until_a_present_standby_has_a_whole_newer_copy(
 #[test]
 fn witness_on_the_host_of_the_owner_gets_a_warning() {
     let mut record = shop();
-    record.ownership.grantors.insert(node(1), Grantors { standby: node(2), witness: node(3) });
+    record
+        .ownership
+        .grantors
+        .insert(node(1), Grantors { standby: node(2), witness: node(3).into() });
     let warnings = |host_groups: &HostGroups| {
         assess_protection(&"shop".into(), &record, &[].into(), host_groups, &mut [])
     };

@@ -352,12 +352,43 @@ fn written_and_missing_paths_stay_in_the_directory_of_compose() {
         let (spec, plan) = case.deploy();
         let expected = ["/srv/data:/d", "/srv/data/a:/a:ro", "/srv/shop/certs:/c:ro", mounts[3]];
         assert_eq!(spec.services["db"].mounts, expected.map(mount));
-        assert_eq!(plan.volumes, BTreeMap::from([("/srv/data".into(), node(2))]));
         assert_eq!(plan.host_paths["/srv/shop/certs"].lacking, [node(1), node(3)].into());
         assert_eq!(plan.question.is_some(), case.record.last_good.is_none());
         assert!(plan.refusals.is_empty(), "{:?}", plan.refusals);
         case.accept();
+        assert_eq!(case.record.owners, BTreeMap::from([("/srv/data".into(), node(2))]));
+        assert!(case.record.ownership.host_paths["/srv/data"].is_covered);
     }
+}
+
+#[test]
+fn network_share_is_not_data_even_while_it_is_not_mounted() {
+    let mut case = Case::new(&["/mnt/nas:/media"]).has(2, "/mnt/nas", DATA);
+    let is_foreign = |case: &mut Case| {
+        case.accept();
+        case.record.ownership.host_paths["/mnt/nas"].is_foreign
+    };
+    case.on(2).foreign_paths.insert("/mnt/nas".to_owned());
+    assert!(is_foreign(&mut case));
+
+    case.on(2).foreign_paths.clear();
+    let mut case = case.has(2, "/mnt/nas", FoundContents::Empty);
+    assert!(is_foreign(&mut case));
+    assert!(!is_foreign(&mut case.has(2, "/mnt/nas", DATA)));
+}
+
+#[test]
+fn host_directory_of_a_member_that_has_left_is_taken_from_another_member_only_with_consent() {
+    let mut case = Case::new(&["/srv/pics:/pics"]).has(2, "/srv/pics", DATA);
+    case.accept();
+    let mut case = case.has(3, "/srv/pics", DATA);
+    assert!(case.plan().volumes.is_empty());
+
+    case.members.remove(1);
+    let plan = case.plan();
+
+    assert_eq!(plan.volumes["/srv/pics"], node(3));
+    assert_has(&plan.missing_data, "use /srv/pics on m3");
 }
 
 #[test]

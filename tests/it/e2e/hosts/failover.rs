@@ -1,5 +1,7 @@
 //! Tests the automatic failover of a container whose host loses its network, reboots or shuts down.
 
+mod two_sites;
+
 use std::fs;
 use std::time::{Duration, Instant};
 
@@ -36,7 +38,7 @@ fn wait_for_lines(host: &Container) {
     wait_until(WORK_LIMIT, "new lines", || (log(host).len() > before).then_some(()).ok_or("none"));
 }
 
-fn wait_for_status(host: &Container, part: &str) {
+pub(super) fn wait_for_status(host: &Container, part: &str) {
     wait_until(2 * WORK_LIMIT, part, || {
         let status = host.sh("raptor status 2>&1 || true");
         if status.contains(part) { Ok(()) } else { Err(status) }
@@ -44,7 +46,7 @@ fn wait_for_status(host: &Container, part: &str) {
 }
 
 /// Drops all traffic to and from `host`, or restores its network if `is_cut` is false.
-fn set_cut_off(host: &Container, is_cut: bool) {
+pub(super) fn set_cut_off(host: &Container, is_cut: bool) {
     let chain = |hook, side| {
         format!("chain {hook} {{ type filter hook {hook} priority 0; {side}name eth0 drop; }}")
     };
@@ -131,12 +133,11 @@ volumes: {{data: {{x-raptor: {{pause: 30s, failover: {seconds}s}}}}}}
     assert_eq!(log(standby).pop().unwrap().0, first.0, "its container was replaced");
 }
 
-#[test]
-#[ignore = "end to end: run by ./runtests.sh --all"]
-fn fence_kills_a_task_that_outlasts_its_lease_during_a_shutdown() {
-    let site = Site::new();
+/// Deploys `writer` with automatic failover on three hosts with systemd. Returns the owner, the standby
+/// and the witness, once the app could fail over.
+fn deploy_under_systemd(site: &Site, writer: &str) -> [Container; 3] {
     let image = image_with(PACKAGES);
-    let hosts = ["a", "b", "c"]
+    let mut hosts = ["a", "b", "c"]
         .map(|name| Container::start_with_cgroup2(&image, name, &site.network, &site.key));
     for host in &hosts {
         host.sh("systemctl start docker.service");
@@ -157,8 +158,7 @@ volumes: {{data: {{x-raptor: {{pause: 30s, failover: 20s}}}}}}
     );
     fs::create_dir_all(&directory).unwrap();
     fs::write(directory.join("compose.yaml"), compose).unwrap();
-    // This writer ignores SIGTERM.
-    fs::write(directory.join("writer.sh"), WRITER.replace("exit 0", "")).unwrap();
+    fs::write(directory.join("writer.sh"), writer).unwrap();
     site.sandbox.raptor(["deploy"]).current_dir(&directory).limit(2 * WORK_LIMIT).success();
 
     let copy = wait_until(WORK_LIMIT, "the lease", || {
@@ -166,12 +166,78 @@ volumes: {{data: {{x-raptor: {{pause: 30s, failover: 20s}}}}}}
         let copy = volumes[0]["copy"].clone();
         if copy["failover"]["is_ready"] == true { Ok(copy) } else { Err(copy) }
     });
-    let find = |name: &Value| hosts.iter().find(|host| host.name == text(name)).unwrap();
-    let owner = find(&copy["owner"]);
-    let standby = find(&copy["standbys"][0]);
-    wait_until(WORK_LIMIT, "the image on the standby", || {
-        if standby.sh("docker images --quiet").is_empty() { Err("none") } else { Ok(()) }
+    hosts.sort_by_key(|host| {
+        (host.name != text(&copy["owner"]), host.name != text(&copy["standbys"][0]))
     });
+    wait_until(WORK_LIMIT, "the image on the standby", || {
+        if hosts[1].sh("docker images --quiet").is_empty() { Err("none") } else { Ok(()) }
+    });
+    hosts
+}
+
+/// Returns the log on the disk of a `host` that is switched off.
+fn log_on_disk(site: &Site, host: &Container) -> Vec<(String, f64)> {
+    let copy = site.sandbox.path().join("old-log");
+    docker(&["cp", &format!("{}:{LOG}", host.id), copy.to_str().unwrap()]);
+    parse_log(&fs::read_to_string(copy).unwrap())
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn shutdown_of_the_owner_hands_over_every_write() {
+    let site = Site::new();
+    let [owner, standby, _witness] = &deploy_under_systemd(&site, WRITER);
+    wait_until(WORK_LIMIT, "the unpacked copy", || {
+        let volumes = standby.sh("raptor volume ls");
+        if volumes.contains("(unpacked copy)") { Ok(()) } else { Err(volumes) }
+    });
+
+    owner.shut_down();
+
+    let old = log_on_disk(&site, owner);
+    let new = log(standby);
+    assert!(
+        new.len() > old.len() && new.starts_with(&old),
+        "{:?} and {:?}",
+        old.last(),
+        new.last()
+    );
+    println!("the app was down for {:.1} s", new[old.len()].1 - old.last().unwrap().1);
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn shutdown_of_the_whole_cluster_moves_nothing_even_if_the_owner_boots_last() {
+    let site = Site::new();
+    let hosts @ [owner, standby, witness] = &deploy_under_systemd(&site, WRITER);
+
+    std::thread::scope(|scope| {
+        for host in hosts {
+            scope.spawn(|| host.shut_down());
+        }
+    });
+    let old = log_on_disk(&site, owner);
+    for host in [standby, witness] {
+        host.boot();
+        host.sh("systemctl start docker.service");
+    }
+
+    wait_for_status(standby, "raptor volume recover cut_data");
+    stays(Duration::from_secs(30), "the data's place", || {
+        if log(standby).is_empty() { Ok(()) } else { Err("it has moved") }
+    });
+    owner.boot();
+    owner.sh("systemctl start docker.service");
+    wait_for_lines(owner);
+    assert!(log(owner).starts_with(&old));
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn fence_kills_a_task_that_outlasts_its_lease_during_a_shutdown() {
+    let site = Site::new();
+    // This writer ignores SIGTERM.
+    let [owner, standby, _witness] = &deploy_under_systemd(&site, &WRITER.replace("exit 0", ""));
 
     // Without the agent, nothing renews the lease, and only the fence can stop the task in time.
     let writer = log(owner).remove(0).0;
@@ -181,8 +247,6 @@ volumes: {{data: {{x-raptor: {{pause: 30s, failover: 20s}}}}}}
         log(standby).into_iter().find(|line| line.0 != writer).ok_or("none")
     });
 
-    let old_log = site.sandbox.path().join("old-log");
-    docker(&["cp", &format!("{}:{LOG}", owner.id), old_log.to_str().unwrap()]);
-    let last = parse_log(&fs::read_to_string(old_log).unwrap()).pop().unwrap();
+    let last = log_on_disk(&site, owner).pop().unwrap();
     assert!(last.1 < first.1, "two writers: {last:?} and {first:?}");
 }

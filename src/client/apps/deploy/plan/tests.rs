@@ -44,6 +44,7 @@ fn facts_after(earlier: Option<&PlannedDeploy>) -> DeployFacts {
     let apps: AppRecords = document.all_apps();
     DeployFacts {
         cluster: ClusterFacts {
+            has_backup_bucket: false,
             connected: key(0).node_id(),
             apps,
             machines: MachineRecords::new(),

@@ -1,8 +1,10 @@
-//! Simulates the lease protocol among an owner and three possible grantors.
+//! Simulates the lease protocol among an owner, three members that may be its grantors, and a bucket.
 //!
 //! The faults are network partitions, one-way links, delays, reboots, hung agents, changing terms,
-//! failovers that fail, and clocks that drift by 5 %. The old owner must never write after a
-//! failover. It never learns of the failover, as if the partition lasted for ever.
+//! failovers that fail, clocks that drift by 5 %, and those of the [`bucket`]. The old owner must
+//! never write after a failover. It never learns of the failover, as if the partition lasted for ever.
+
+mod bucket;
 
 use std::collections::BTreeSet;
 
@@ -10,14 +12,18 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use raptor_model::NodeId;
 use raptor_model::identity::testing::key;
-use raptor_model::lease::{Grantors, OwnerTenure};
+use raptor_model::lease::{BucketId, Grantor, Grantors, OwnerTenure};
 
+use self::bucket::{Bucket, BucketMessage};
+use super::bucket::BucketWatch;
 use super::*;
 
 const SEEDS: u64 = 3000;
 const SECONDS: u64 = 1800;
 const OWNER: usize = 0;
 const MEMBERS: usize = 4;
+/// The index of the bucket as a sender or receiver of messages.
+const BUCKET: usize = MEMBERS;
 
 /// A safeguard that the simulation can leave out of the lease protocol. Without any one of them, it
 /// must find a run in which two members write the volume.
@@ -30,6 +36,11 @@ enum OmittedSafeguard {
     NoWaitAfterRestart,
     LeaseCountedFromResponse,
     NewTermsWithoutRelease,
+    StoreIgnoresConditions,
+    RenewalKeepsVersion,
+    NoWaitAtBucket,
+    MissingRecordCreatedLate,
+    RenewalWithoutWrite,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -38,6 +49,7 @@ enum Message {
     Response(Lease, LeaseState, Moment),
     Revoke(Lease),
     Revoked(Lease),
+    Bucket(BucketMessage),
 }
 
 /// A message on its way between two members, which are indexes into [`World::members`].
@@ -66,6 +78,7 @@ struct Member {
     memory: Option<GrantorRecord>,
     disk: Option<GrantorRecord>,
     granted_at: Option<Moment>,
+    watch: Option<BucketWatch<u64>>,
     /// The simulated second at which the member's failover finishes, if it is performing one.
     failover_ends: Option<u64>,
 }
@@ -74,6 +87,8 @@ struct World {
     rng: SmallRng,
     shortcut: Option<OmittedSafeguard>,
     nodes: [NodeId; MEMBERS],
+    /// The bucket, if this cluster has one. It is then the witness of most leases.
+    bucket: Option<Bucket>,
     second: u64,
     members: [Member; MEMBERS],
     /// The links that drop all messages, as pairs of sender and receiver.
@@ -89,7 +104,12 @@ struct World {
 }
 
 impl World {
-    fn new(seed: u64, shortcut: Option<OmittedSafeguard>, nodes: [NodeId; MEMBERS]) -> Self {
+    fn new(
+        seed: u64,
+        shortcut: Option<OmittedSafeguard>,
+        nodes: [NodeId; MEMBERS],
+        has_bucket: bool,
+    ) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed);
         let members = [(); MEMBERS].map(|()| Member {
             rate: rng.random_range(0.95..1.05),
@@ -100,6 +120,7 @@ impl World {
             rng,
             shortcut,
             nodes,
+            bucket: has_bucket.then(Bucket::default),
             second: 0,
             members,
             cuts: BTreeSet::new(),
@@ -139,7 +160,12 @@ impl World {
     fn choose_terms(&mut self) {
         let standby = self.rng.random_range(1..MEMBERS);
         let witness = (standby + self.rng.random_range(0..MEMBERS - 2)) % (MEMBERS - 1) + 1;
-        let grantors = Grantors { standby: self.nodes[standby], witness: self.nodes[witness] };
+        let witness = if self.bucket.is_some() && self.rng.random_bool(0.9) {
+            Grantor::Bucket(BucketId::of_target("s3://backups").unwrap())
+        } else {
+            self.nodes[witness].into()
+        };
+        let grantors = Grantors { standby: self.nodes[standby], witness };
         let failover_ms = if self.rng.random_bool(0.8) { 120_000 } else { 40_000 };
         self.wanted = Some(LeaseTerms { grantors, failover_ms, tenure: OwnerTenure::default() });
     }
@@ -153,6 +179,7 @@ impl World {
         let member = &mut self.members[index];
         member.memory = member.disk;
         member.granted_at = started;
+        member.watch = None;
         member.failover_ends = None;
         member.agent += 1;
         member.hangs_until = 0;
@@ -162,6 +189,10 @@ impl World {
     }
 
     fn disturb(&mut self) {
+        if self.bucket.is_some() {
+            self.disturb_bucket();
+        }
+
         let index = self.rng.random_range(0..MEMBERS);
         let lasts = self.rng.random_range(1..300);
         let others = (0..MEMBERS).filter(|other| *other != index);
@@ -259,6 +290,10 @@ impl World {
             Message::Revoked(lease) if agent == self.members[to].agent => {
                 self.begin_failover(to, lease);
             }
+            Message::Bucket(message) if to == BUCKET => self.serve_bucket(from, agent, message),
+            Message::Bucket(message) if agent == self.members[to].agent => {
+                self.receive_from_bucket(to, message);
+            }
             _ => {}
         }
     }
@@ -287,8 +322,13 @@ impl World {
             && let Some((lease, action)) = self.holder.request(self.wanted)
         {
             for grantor in lease.terms.grantors.all() {
-                let request = Message::Request(lease, action, now);
-                self.send(OWNER, self.index(grantor), self.members[OWNER].agent, request);
+                match grantor {
+                    Grantor::Member(node) => {
+                        let request = Message::Request(lease, action, now);
+                        self.send(OWNER, self.index(node), self.members[OWNER].agent, request);
+                    }
+                    Grantor::Bucket(_) => self.request_at_bucket(lease, action),
+                }
             }
         }
     }
@@ -308,7 +348,7 @@ impl World {
             self.begin_failover(index, lease);
             return;
         }
-        if self.index(grantors.witness) != index || self.has_failed_over {
+        if self.index(grantors.decider()) != index || self.has_failed_over {
             return;
         }
 
@@ -316,6 +356,8 @@ impl World {
             && self.rng.random_bool(0.2)
         {
             self.store(index, record);
+        } else if let Grantor::Bucket(_) = grantors.witness {
+            self.watch_bucket(index, record);
         } else if record.revoked(lease, self.silence(index)).is_some() {
             self.send(
                 index,
@@ -330,7 +372,7 @@ impl World {
         self.second += 1;
         for envelope in std::mem::take(&mut self.messages) {
             let has_arrived = envelope.arrives_at <= self.second;
-            if has_arrived && self.works(envelope.to) {
+            if has_arrived && (envelope.to == BUCKET || self.works(envelope.to)) {
                 self.receive(envelope);
             } else if !has_arrived || self.is_on(envelope.to) {
                 self.messages.push(envelope);
@@ -372,7 +414,10 @@ impl World {
             self.holder.lease().filter(|lease| Some(lease.terms) == self.wanted && self.is_writing);
         let is_granted = |lease: Lease| {
             let record = Some(GrantorRecord { lease, state: LeaseState::Granted });
-            lease.terms.grantors.all().all(|node| self.members[self.index(node)].memory == record)
+            lease.terms.grantors.all().all(|grantor| match grantor {
+                Grantor::Member(node) => self.members[self.index(node)].memory == record,
+                Grantor::Bucket(_) => self.bucket.as_ref().and_then(Bucket::record) == record,
+            })
         };
         self.has_failed_over || lease.is_some_and(is_granted)
     }
@@ -384,10 +429,19 @@ fn nodes() -> [NodeId; MEMBERS] {
 
 #[test]
 fn old_owner_never_writes_after_a_failover_and_gets_its_lease_back_without_one() {
+    check_all_seeds(false);
+}
+
+#[test]
+fn bucket_as_witness_is_as_safe_as_a_member() {
+    check_all_seeds(true);
+}
+
+fn check_all_seeds(has_bucket: bool) {
     let nodes = nodes();
     let mut failovers = 0;
     for seed in 0..SEEDS {
-        let mut world = World::new(seed, None, nodes);
+        let mut world = World::new(seed, None, nodes, has_bucket);
         assert!(world.run(), "two writers with seed {seed} at {} s", world.second);
         failovers += u64::from(world.has_failed_over);
         assert!(world.has_failed_over || world.recovers(), "no lease with seed {seed}");
@@ -399,17 +453,40 @@ fn old_owner_never_writes_after_a_failover_and_gets_its_lease_back_without_one()
 #[test]
 fn each_shortcut_leads_to_two_writers() {
     use OmittedSafeguard::*;
+    check_shortcuts(
+        &[
+            NoWitness,
+            FenceInsideAgent,
+            EngineRestartsTask,
+            RevocationNotOnDisk,
+            NoWaitAfterRestart,
+            LeaseCountedFromResponse,
+            NewTermsWithoutRelease,
+        ],
+        false,
+    );
+}
+
+#[test]
+fn each_shortcut_at_the_bucket_leads_to_two_writers() {
+    use OmittedSafeguard::*;
+    check_shortcuts(
+        &[
+            StoreIgnoresConditions,
+            RenewalKeepsVersion,
+            NoWaitAtBucket,
+            MissingRecordCreatedLate,
+            RenewalWithoutWrite,
+        ],
+        true,
+    );
+}
+
+fn check_shortcuts(shortcuts: &[OmittedSafeguard], has_bucket: bool) {
     let nodes = nodes();
-    for shortcut in [
-        NoWitness,
-        FenceInsideAgent,
-        EngineRestartsTask,
-        RevocationNotOnDisk,
-        NoWaitAfterRestart,
-        LeaseCountedFromResponse,
-        NewTermsWithoutRelease,
-    ] {
-        let found = (0..SEEDS).find(|seed| !World::new(*seed, Some(shortcut), nodes).run());
+    for shortcut in shortcuts {
+        let found =
+            (0..SEEDS).find(|seed| !World::new(*seed, Some(*shortcut), nodes, has_bucket).run());
         println!("{shortcut:?}: seed {found:?}");
         assert!(found.is_some(), "{shortcut:?}");
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use raptor_model::display::printable_prefix;
 use raptor_model::host_directory::is_host_directory;
-use raptor_model::lease::{FailoverStatus, Grantors, LeaseReport};
+use raptor_model::lease::{BucketTest, FailoverStatus, Grantor, Grantors, LeaseReport};
 use raptor_model::snapshot::RepositoryId;
 use raptor_model::{NodeId, Timestamp};
 
@@ -28,8 +28,28 @@ impl Assessment<'_> {
         self.members.get(&node).is_none_or(|member| member.unreachable_since.is_some())
     }
 
-    fn join_names(&self, nodes: impl Iterator<Item = NodeId>, separator: &str) -> String {
-        nodes.map(|node| self.name(node)).collect::<Vec<_>>().join(separator)
+    fn join_names(&self, grantors: impl Iterator<Item = Grantor>, separator: &str) -> String {
+        let name = |grantor: Grantor| {
+            grantor.member().map_or(Grantor::BUCKET_NAME, |node| self.name(node))
+        };
+        grantors.map(name).collect::<Vec<_>>().join(separator)
+    }
+
+    /// Explains why `owner` has no grantors.
+    fn missing_grantors(&self, owner: NodeId) -> FailoverObstacle {
+        let standbys = self.record.ownership.standbys.get(&owner).into_iter().flatten();
+        let mut tests = standbys
+            .filter(|standby| **standby != owner)
+            .flat_map(|standby| [owner, *standby])
+            .filter_map(|node| self.members.get(&node)?.report)
+            .flat_map(|report| report.bucket_tests.values());
+
+        let cause = tests.find_map(|test| match test {
+            BucketTest::Running | BucketTest::Passed => None,
+            BucketTest::IgnoresConditions => Some("it ignores the conditions of writes".to_owned()),
+            BucketTest::Failed(error) => Some(printable_prefix(error, REASON_LENGTH_MAX)),
+        });
+        cause.map_or(FailoverObstacle::NoGrantors, |cause| FailoverObstacle::UnfitBucket { cause })
     }
 
     /// Returns the error that keeps the standby or the witness from agreeing to a failover, if
@@ -42,7 +62,7 @@ impl Assessment<'_> {
 
         let id = RepositoryId { app: self.app.to_owned(), owner };
         let error = |node| self.members.get(&node)?.report?.failover_errors.get(&id);
-        grantors.all().find_map(error).map(|error| printable_prefix(error, REASON_LENGTH_MAX))
+        grantors.members().find_map(error).map(|error| printable_prefix(error, REASON_LENGTH_MAX))
     }
 
     /// Predicts whether the volumes of `group` will fail over. Returns `None` if their owner is
@@ -55,7 +75,7 @@ impl Assessment<'_> {
             return Some(FailoverOutlook::Blocked { cause: FailoverObstacle::NoGrantors.cause() });
         };
 
-        if let Some(grantor) = grantors.all().find(|node| self.is_unreachable(*node)) {
+        if let Some(grantor) = grantors.members().find(|node| self.is_unreachable(*node)) {
             let cause = format!("{} is unreachable", self.name(grantor));
             return Some(FailoverOutlook::Blocked { cause });
         }
@@ -70,7 +90,7 @@ impl Assessment<'_> {
     fn obstacle(&self, group: &VolumeGroup, lease: &LeaseReport) -> Option<FailoverObstacle> {
         let owner = self.name(group.owner);
         let Some(grantors) = self.record.ownership.grantors.get(&group.owner).copied() else {
-            return Some(FailoverObstacle::NoGrantors);
+            return Some(self.missing_grantors(group.owner));
         };
         let report = self.members.get(&group.owner)?.report?;
 
@@ -79,8 +99,10 @@ impl Assessment<'_> {
             return Some(FailoverObstacle::OnOwner { cause });
         }
 
-        let silent =
-            grantors.all().filter(|node| lease.silent.contains(node) || self.is_unreachable(*node));
+        let silent = grantors.all().filter(|grantor| {
+            lease.silent.contains(grantor)
+                || grantor.member().is_some_and(|node| self.is_unreachable(node))
+        });
         let silent = self.join_names(silent, " and ");
         if !silent.is_empty() {
             return Some(FailoverObstacle::NoLease { owner: owner.to_owned(), grantors: silent });
@@ -119,7 +141,7 @@ impl Assessment<'_> {
         let repositories =
             self.repositories().filter(|repository| repository.holder == grantors.standby);
         lease.grantors == Some(grantors)
-            && grantors.all().all(|node| lease.granted_by.contains(&node))
+            && grantors.all().all(|grantor| lease.granted_by.contains(&grantor))
             && has_fresh_copies(
                 self.record,
                 group,
@@ -181,7 +203,10 @@ impl Assessment<'_> {
         }
 
         let grantors = self.record.ownership.grantors.get(&group.owner).copied();
-        let witness = grantors.and_then(|grantors| self.members.get(&grantors.witness));
+        let witness = grantors.and_then(|grantors| match grantors.witness {
+            Grantor::Member(node) => Some(self.members.get(&node)?.name.to_string()),
+            Grantor::Bucket(_) => Some(Grantor::BUCKET_NAME.to_owned()),
+        });
         let is_ready = match self.failover_outlook(group) {
             Some(outlook) => matches!(outlook, FailoverOutlook::Expected { .. }),
             None => {
@@ -192,10 +217,6 @@ impl Assessment<'_> {
             }
         };
         self.check_warm_standby(group, volumes);
-        Some(FailoverStatus {
-            after_ms,
-            witness: witness.map(|member| member.name.clone()),
-            is_ready,
-        })
+        Some(FailoverStatus { after_ms, witness, is_ready })
     }
 }
