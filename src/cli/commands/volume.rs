@@ -1,7 +1,6 @@
 //! `raptor volume`: manages the persistent data of services, and its snapshots.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -33,7 +32,7 @@ use crate::cli::output::{Report, ReportText, Table};
 /// volumes to another member. If a member dies, `raptor volume recover` starts its services from
 /// the latest snapshot.
 ///
-/// Automatic failover, which you turn on with `failover` in the Compose file, is experimental.
+/// To recover without a command, set `failover` in the Compose file.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
   raptor volume ls                         List the volumes and the age of their copies
@@ -60,7 +59,6 @@ pub enum VolumeCommand {
   raptor volume history shop_db --from nas    List the snapshots in the backup target `nas`")]
     History {
         /// Name of the volume, or path of a host directory
-        #[arg(value_parser = parse_volume)]
         name: String,
 
         /// List the snapshots in this backup target from `backup.targets`, instead of those on the
@@ -79,7 +77,6 @@ pub enum VolumeCommand {
   raptor volume snapshot shop_db before-import    Take a snapshot named `before-import`")]
     Snapshot {
         /// Name of the volume, or path of a host directory
-        #[arg(value_parser = parse_volume)]
         name: String,
 
         /// Name of the snapshot [default: `manual-TIME`]
@@ -105,7 +102,7 @@ pub enum VolumeCommand {
         ///
         /// With `--from`, omit the name to recover every volume whose member has left the cluster,
         /// together with project directories and locally built images.
-        #[arg(required_unless_present = "from", value_parser = parse_volume)]
+        #[arg(required_unless_present = "from")]
         name: Option<String>,
 
         /// Recover from this backup target in `backup.targets`, instead of from a copy on the
@@ -125,7 +122,6 @@ pub enum VolumeCommand {
   raptor volume forget shop_db fork-web-1-20261229-143102")]
     Forget {
         /// Name of the volume, or path of a host directory
-        #[arg(value_parser = parse_volume)]
         name: String,
 
         /// Name or ID of the snapshot, from `raptor volume history`
@@ -139,7 +135,6 @@ pub enum VolumeCommand {
   raptor volume check shop_db --restic    Show how to read the snapshots with restic")]
     Check {
         /// Name of the volume, or path of a host directory
-        #[arg(value_parser = parse_volume)]
         name: String,
 
         /// Skip the check, and print the `restic` command that opens the snapshots
@@ -174,7 +169,6 @@ pub enum VolumeCommand {
   raptor volume rm /srv/photos --node web-2    Stop tracking a host directory on web-2")]
     Rm {
         /// Name of the volume, or path of a host directory
-        #[arg(value_parser = parse_volume)]
         name: String,
 
         /// Member to delete the volume from, if several members have a volume with this name
@@ -196,7 +190,6 @@ pub enum VolumeCommand {
   raptor volume backup shop_db")]
     Backup {
         /// Name of the volume, or path of a host directory
-        #[arg(value_parser = parse_volume)]
         name: String,
 
         /// Name of the backup target [default: all targets that accept volumes]
@@ -216,16 +209,26 @@ pub enum VolumeCommand {
     Restore(RestoreArguments),
 }
 
-/// Removes trailing and doubled slashes from the path of a host directory.
-#[allow(clippy::unnecessary_wraps, reason = "clap requires this signature")]
-fn parse_volume(name: &str) -> Result<String, Infallible> {
-    if !is_host_directory(name) {
-        return Ok(name.to_owned());
-    }
-    Ok(Path::new(name).components().collect::<PathBuf>().display().to_string())
-}
-
 impl VolumeCommand {
+    /// Removes trailing and doubled slashes from the path of a host directory.
+    fn normalise_path(&mut self) {
+        let name = match self {
+            Self::Ls | Self::Recover { name: None, .. } => return,
+            Self::History { name, .. }
+            | Self::Snapshot { name, .. }
+            | Self::Recover { name: Some(name), .. }
+            | Self::Forget { name, .. }
+            | Self::Check { name, .. }
+            | Self::Create(CreateArguments { name, .. })
+            | Self::Rm { name, .. }
+            | Self::Backup { name, .. }
+            | Self::Restore(RestoreArguments { name, .. }) => name,
+        };
+        if is_host_directory(name) {
+            *name = Path::new(name).components().collect::<PathBuf>().display().to_string();
+        }
+    }
+
     /// Returns whether the command waits for an operation that continues in the cluster after
     /// Ctrl-C.
     pub fn waits_for_cluster(&self) -> bool {
@@ -236,7 +239,6 @@ impl VolumeCommand {
 #[derive(Debug, Args)]
 pub struct RestoreArguments {
     /// Name of the volume, or path of a host directory
-    #[arg(value_parser = parse_volume)]
     pub name: String,
 
     /// Snapshot to restore: a name, an ID, `latest`, or a point in time.
@@ -273,7 +275,6 @@ pub struct RestoreArguments {
 #[derive(Debug, Args)]
 pub struct CreateArguments {
     /// Name of the volume, or path of a host directory
-    #[arg(value_parser = parse_volume)]
     pub name: String,
 
     /// How the volume is stored [default: the driver that its app needs, otherwise `docker`]
@@ -324,9 +325,10 @@ impl Report for Vec<VolumeRow> {
 
 pub async fn run(
     globals: &GlobalOptions,
-    command: VolumeCommand,
+    mut command: VolumeCommand,
     interrupt: Interrupt,
 ) -> CommandResult<'_> {
+    command.normalise_path();
     let connection = agent::open(globals).await?;
     match command {
         VolumeCommand::Ls => Ok(list(&connection).await?.into()),

@@ -119,9 +119,8 @@ impl Connection {
         let mut members = self.client.members().await?;
         members.retain(|member| selector.matches(member));
         if members.is_empty() {
-            return Err(CommandError::user(format!("no member matches {term}")).with_hint(
-                "run `raptor members` to see the labels, and `raptor label` to set them",
-            ));
+            return Err(CommandError::user(format!("no member matches {term}"))
+                .with_hint("run `raptor slave NAME --label KEY=VALUE` to give a member a label"));
         }
         Ok(members.into_iter().map(|member| member.id).collect())
     }

@@ -141,20 +141,20 @@ fn missing_mount_and_emptied_directory_are_not_copied_as_deletions() {
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn one_command_restores_all_data_from_a_bucket_onto_empty_servers() {
-    const CHECKSUMS: &str = "find /db /repositories /photos -type f | sort | xargs sha256sum";
+    const READ: &str = "cat /db/table /repositories/pack /photos/1.jpg";
     let old = site();
     let bucket = Bucket::start(&old);
     let nas = host(&old, "nas");
     add(&old, &[&nas]);
-    nas.sh("mkdir /srv/photos && head -c 3000000 /dev/urandom >'/srv/photos/1.jpg'");
+    nas.sh("mkdir /srv/photos && head -c 3000000 /dev/urandom | base64 >/srv/photos/1.jpg");
     let mounts = "'db:/db', './repositories:/repositories', '/srv/photos:/photos', 'cache:/cache'";
     deploy(&old, mounts, "volumes: {db: , cache: {x-raptor: {copies: 0}}}");
     in_task(
         &nas,
-        "for path in /db/table /repositories/pack; do head -c 500000 /dev/urandom >$path; done",
+        "for path in /db/table /repositories/pack; do perl -e 'print rand for 1..30000' >$path; done",
     );
-    let checksums = in_task(&nas, CHECKSUMS);
-    assert_eq!(checksums.lines().count(), 3);
+    let data = in_task(&nas, READ);
+    assert!(data.len() > 5_000_000);
 
     let credentials = format!("--credentials-file={}", bucket.credentials.display());
     raptor(&old, &format!("backup {} {credentials}", bucket.url))
@@ -165,11 +165,7 @@ fn one_command_restores_all_data_from_a_bucket_onto_empty_servers() {
 
     let new = site();
     let restore = format!("restore {} {credentials} --key {key} --yes", bucket.url);
-    let objects = || {
-        bucket.host.sh(
-            "echo 'fs.du /buckets/backups' | weed shell -master=127.0.0.1:9333 2>&1 | grep size:",
-        )
-    };
+    let objects = || bucket.host.sh("cksum /srv/weed/backups_*.dat");
     let before = objects();
     raptor(&new, &format!("{restore} --drill")).success().stderr_contains("/srv/photos of ");
     assert_eq!(objects(), before);
@@ -180,7 +176,7 @@ fn one_command_restores_all_data_from_a_bucket_onto_empty_servers() {
     raptor(&new, &format!("{restore} -i {} --onto {onto}", old.key.secret.display()))
         .success()
         .stderr_contains("the backup does not include album_cache");
-    let listed = raptor(&new, "service exec -T album/web sh -c").arg(CHECKSUMS).success();
-    assert_eq!(listed.stdout, checksums);
+    let listed = raptor(&new, "service exec -T album/web sh -c").arg(READ).success();
+    assert!(listed.stdout == data, "the data differs");
     new.sandbox.wait_for_alive(2);
 }
