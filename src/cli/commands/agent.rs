@@ -314,7 +314,10 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
             Ok(Outcome::ENDED)
         }
         AgentCommand::HandOver => {
-            for outcome in client(globals)?.call(&HandOver).await? {
+            // The handover has no timeout, and an agent that hangs must not hold up the shutdown.
+            let client = client(globals)?;
+            client.status().await?;
+            for outcome in client.call(&HandOver).await? {
                 globals.note(&outcome);
             }
             Ok(Outcome::ENDED)

@@ -15,7 +15,7 @@ mod sizes;
 mod workers;
 
 use std::fs;
-use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -34,7 +34,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 /// A Perl script that writes an increasing count to two large files, first to `a` and then to `z`.
 /// In a consistent snapshot, the two counts differ by at most one. The script idles while its
-/// volume contains a file named `rest`.
+/// volume contains a file named `rest`, and confirms that with a file in `$OUTSIDE`.
 ///
 /// The script also appends each count to the file `ledger` in the directory `$OUTSIDE`, which is
 /// not part of the volume. If that directory contains a file named `catch`, SIGTERM makes the
@@ -50,7 +50,7 @@ my @files = map { open my $file, (-e $_ ? '+<' : '+>'), $_ or die; truncate $fil
 sysread $files[0], my $count, 12;
 while (1) {
     select undef, undef, undef, 0.002;
-    next if -e 'rest';
+    if (-e 'rest') { open my $mark, '>', $ENV{OUTSIDE} . '/resting-' . (stat '.')[1]; next }
     $count = ($count =~ /^\d/ ? $count : 0) + 1;
     for my $file (@files) { sysseek $file, 0, 0; syswrite $file, sprintf('%012d', $count) }
     syswrite $ledger, $count . chr 10;
@@ -119,12 +119,14 @@ volumes: {{data: {{x-raptor: {{{settings}}}}}}}
 
     /// Makes the counter on `node` idle, and returns its last count.
     fn rest(&self, node: &str) -> u64 {
-        fs::write(self.directory(node).join("rest"), "").unwrap();
-        let mut last = None;
-        wait_until(LIMIT, "the counter to rest", || {
-            let now = count(&self.directory(node), "z");
-            if last.replace(now) == Some(now) { Ok(now) } else { Err(now) }
-        })
+        let directory = self.directory(node);
+        let name = format!("resting-{}", fs::metadata(&directory).unwrap().ino());
+        let mark = self.shop.sandbox.path().join("outside").join(name);
+        // The counter may have rested before.
+        let _ = fs::remove_file(&mark);
+        fs::write(directory.join("rest"), "").unwrap();
+        wait_until(LIMIT, "the counter to rest", || fs::metadata(&mark));
+        count(&directory, "z")
     }
 
     /// Kills the owner's agent and all processes of its task, and waits until the standby reports

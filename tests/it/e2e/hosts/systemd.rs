@@ -126,7 +126,7 @@ fn check_service_files_are_not_sandboxed(site: &Site, host: &Container) {
     let volumes = site.sandbox.raptor(["-o", "json", "volume", "ls"]).success().stdout_json();
     let measured =
         volumes.as_array().unwrap().iter().filter(|volume| volume["size_bytes"].is_u64());
-    assert_eq!(measured.count(), 2, "{volumes}");
+    assert_eq!(measured.count(), 4, "{volumes}");
     site.sandbox.raptor(["service", "rm", "shop", "--volumes", "--yes"]).success();
     site.sandbox.raptor(["volume", "rm", "shop.project", "--yes"]).success();
     wait_until(Duration::from_secs(20), "all files of the app are gone", || {

@@ -84,7 +84,13 @@ fn check_planted_link(app: &Containers, writer_app: &str, data: &str, on_disk: &
         if status.contains("is a link") { Ok(()) } else { Err(status) }
     });
 
-    sandbox.raptor(["service", "rm", &app.name, "--yes"]).success();
+    // A snapshot does not follow the link either.
+    let mut remove = sandbox.raptor(["service", "rm", &app.name, "--yes"]);
+    if writer_app != app.name {
+        remove.run().status(1).stderr_contains("is a link");
+        remove = sandbox.raptor(["service", "rm", &app.name, "--yes", "--allow-no-snapshot"]);
+    }
+    remove.success();
     wait_until(WORK_LIMIT, "the end of the pins", || {
         let pins = MountPins::of_home(&sandbox.machine("local-1"));
         if pins.is_empty() { Ok(()) } else { Err(format!("{pins:?}")) }
