@@ -27,6 +27,7 @@ use raptor_model::timeouts::MEMBER_RESPONSE_TIMEOUT;
 use raptor_model::{
     AppName, AppRecords, ClusterId, HookEvent, NodeId, Purpose, ServiceName, Status,
 };
+use raptor_planner::services::host_directories::assess_shared_paths;
 use raptor_planner::services::member_report::{MemberReport, TaskAction};
 use raptor_planner::services::plan::MemberViews;
 use raptor_planner::services::plan::round::{
@@ -448,7 +449,7 @@ impl Coordinator {
             let gateways = members.values().filter_map(gateway_problem);
             let report = term.known[name].report(name, plan, members, wall_clock());
             let record = &term.known[name].record;
-            let (volumes, problems) = assess_copies(
+            let (volumes, mut problems) = assess_copies(
                 name,
                 record,
                 seen,
@@ -456,6 +457,8 @@ impl Coordinator {
                 &term.watches.silent_since,
                 wall_clock(),
             );
+            let all = term.known.iter().map(|(app, known)| (app, &*known.record));
+            problems.extend(assess_shared_paths(name, record, &all));
             self.queue_late_copy_hooks(name, &volumes);
 
             let mut report = AppReport { log, volumes, ..report };

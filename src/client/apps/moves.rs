@@ -6,6 +6,7 @@ use raptor_api::request::ListVolumes;
 use raptor_api::snapshots::{MoveData, PlanMoves, VolumeMoveResult};
 use raptor_api::{ApiClient, ClientError};
 use raptor_model::display::{format_bytes, printable};
+use raptor_model::host_directory::is_host_directory;
 use raptor_model::shell::quote_for_hint;
 use raptor_planner::services::plan::{DataMove, DrainForecast};
 use raptor_planner::services::status::{TaskReport, TaskStateSummary};
@@ -127,6 +128,11 @@ impl SizedMove {
         lines.extend(moved.restored.saved_as.iter().map(|name| {
             format!("The data that {target_name} had under the same name was saved as the snapshot {name}")
         }));
+        for name in volumes.iter().filter(|name| is_host_directory(name)) {
+            lines.push(format!(
+                "on {target_name}, {name} is in raptor's storage, and not at that path"
+            ));
+        }
         if !moved.removed.is_empty() {
             lines.push(format!(
                 "{source_name} has deleted its files; a snapshot has their last state"
@@ -137,7 +143,7 @@ impl SizedMove {
             .filter(|name| !moved.removed.contains(*name));
         for name in old {
             lines.push(if self.plan.originals.contains(name) {
-                format!("{name} stays on {source_name}, but the services no longer use it")
+                format!("{name} stays on {source_name}, but the moved services no longer use it")
             } else {
                 let name = quote_for_hint(name);
                 format!("{source_name} keeps the old files until `raptor volume rm {name} --node {source_name}`")

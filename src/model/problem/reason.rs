@@ -242,6 +242,8 @@ reasons! {
         CannotFailOver,
         /// The witness is on the owner's host, so no failover is possible if that host dies.
         WitnessBesideOwner,
+        /// Two apps mount one host path, but only one of them uses its copy in raptor's storage.
+        HostDirectorySplit,
         /// One zone has two of the owner, the standby and the witness, so its loss would stop the app.
         ZoneStopsApp,
         /// The standby has no unpacked copy, so a failover would take long.

@@ -3,7 +3,7 @@
 use raptor_model::display::{abridged_list, format_bytes};
 use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::{LONGER_PAUSE_REMEDY, OmissionReason};
-use raptor_model::{Name, Problem, Reason, Remedy, Subject, steps};
+use raptor_model::{AppName, Name, Problem, Reason, Remedy, Subject, steps};
 
 use crate::services::replication::Exclusion;
 
@@ -132,6 +132,12 @@ pub enum VolumeCondition<'a> {
     WitnessBesideOwner {
         volumes: &'a str,
     },
+    HostDirectorySplit {
+        app: &'a AppName,
+        path: &'a str,
+        other: &'a AppName,
+        directory: &'a str,
+    },
     ZoneStopsApp {
         volumes: &'a str,
         zone: &'a str,
@@ -257,6 +263,7 @@ impl VolumeCondition<'_> {
             Self::LostWithMember { volume }
             | Self::Missing { volume, .. }
             | Self::BackupIsNewer { volume, .. }
+            | Self::HostDirectorySplit { directory: volume, .. }
             | Self::LeaseExpired { first_volume: volume, .. }
             | Self::SnapshotDamaged { snapshot: NamedSnapshot { volume, .. }, .. }
             | Self::ForkRestored { fork: NamedSnapshot { volume, .. } } => volume,
@@ -410,6 +417,15 @@ impl VolumeCondition<'_> {
                 Reason::WitnessBesideOwner,
                 format!("{volumes} cannot fail over if the owner's host fails, because the witness runs there too"),
                 steps!["add a full member on a third host, or an S3 backup target"],
+            )
+            .into_warning(),
+            Self::HostDirectorySplit { app, path, other, directory } => problem(
+                Reason::HostDirectorySplit,
+                format!("{path} of {app} lacks the files of {other}, which uses a copy of {directory} in raptor's storage"),
+                steps![
+                    "put the services that share the directory into one app",
+                    "or copy the files to that directory on one member, and run `raptor volume create {quoted} --node NAME`",
+                ],
             )
             .into_warning(),
             Self::ZoneStopsApp { volumes, zone, parties, has_standby_elsewhere } => problem(

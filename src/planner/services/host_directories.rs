@@ -1,11 +1,13 @@
 //! Decides which host directories an app has, and where their files are.
 //! [`raptor_model::host_directory`] explains the terms.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::host_directory::path_below;
+use raptor_model::host_directory::{is_system_path, path_below};
 use raptor_model::service::{MountSource, Replicas};
-use raptor_model::{AppRecord, DataKey, NodeId, ServiceSpec};
+use raptor_model::{AppName, AppRecord, DataKey, NodeId, Problem, ServiceSpec, Subject};
+
+use crate::problems::volumes::VolumeCondition;
 
 /// Returns the absolute paths to which `service` writes data.
 pub fn written_host_paths(service: &ServiceSpec) -> impl Iterator<Item = &str> {
@@ -107,6 +109,53 @@ pub fn stored_directory_for<'a>(
     directories
         .filter(|directory| path_below(directory, path).is_some())
         .max_by_key(|name| name.len())
+}
+
+/// Finds one of the deployed `others` that continues with a stored copy of files at `path`, which the
+/// app with `record` does not see. Returns that app and the name of its host directory.
+pub(crate) fn stored_by_other_app<'a>(
+    record: &AppRecord,
+    path: &str,
+    mut others: impl Iterator<Item = (&'a AppName, &'a AppRecord)>,
+) -> Option<(&'a AppName, &'a str)> {
+    if is_system_path(path) {
+        return None;
+    }
+
+    others.find_map(|(app, other)| {
+        let owners =
+            other.owners.iter().filter(|(key, _)| key.is_host_path() && !other.is_removed());
+        let mut stored = owners.filter_map(|(key, owner)| Some((stored_in(other, key)?, *owner)));
+        let (directory, _) = stored.find(|(directory, owner)| {
+            (path_below(directory, path).is_some() || path_below(path, directory).is_some())
+                && stored_directory_for(record, *owner, path) != Some(directory)
+        })?;
+        Some((app, directory))
+    })
+}
+
+/// Returns a warning for each host path of `app` whose files another app has taken into raptor's
+/// storage, so that the two apps no longer share them.
+pub fn assess_shared_paths<'a>(
+    app: &AppName,
+    record: &AppRecord,
+    all: &(impl Iterator<Item = (&'a AppName, &'a AppRecord)> + Clone),
+) -> Vec<Problem> {
+    let services = record.current_specs().flat_map(|spec| spec.services.values());
+    let mut paths = BTreeSet::new();
+    for mount in services.flat_map(|service| &service.mounts) {
+        if let MountSource::HostPath { path } = &mount.source {
+            paths.insert(path.as_str());
+        }
+    }
+
+    let warning = |path: &str| {
+        let others = all.clone().filter(|(other, _)| *other != app);
+        let (other, directory) = stored_by_other_app(record, path, others)?;
+        let condition = VolumeCondition::HostDirectorySplit { app, path, other, directory };
+        Some(condition.about([Subject::volume(path)]))
+    };
+    paths.into_iter().filter_map(warning).collect()
 }
 
 /// Returns whether a deploy has announced the copies of the host directory `name`, or the user has

@@ -276,7 +276,9 @@ mod tests {
         let third = Some(Grantor::Member(node(3)));
         let choose = |zones: &[&str], current: Option<Grantor>, tests: &[BucketTest]| {
             let (group, view, members) = cluster(zones.len() as u64, |number, member, _| {
-                member.labels.insert("zone".into(), zones[number as usize - 1].into());
+                member
+                    .labels
+                    .insert("zone".into(), zones[usize::try_from(number).unwrap() - 1].into());
             });
             let tests: Vec<_> = tests.iter().map(|test| [(id, test.clone())].into()).collect();
             let tests = (1..).map(node).zip(&tests).collect();

@@ -5,7 +5,7 @@ use raptor_model::service::{Replicas, paths_overlap};
 use raptor_model::{AppRecord, AppSpec, DataKey, NodeId, Revision};
 
 use crate::services::desired::{service_targets, written_ownership_keys};
-use crate::services::host_directories::{is_managed, is_original};
+use crate::services::host_directories::{is_managed, is_original, stored_by_other_app};
 use crate::services::survey::{
     ComposeProject, DataKind, DataPlan, DataPlanInput, DataUse, EngineState, FoundContents,
     MemberInventory, is_container, names, one_per_host,
@@ -42,12 +42,16 @@ pub(super) fn plan_data_owner(
     plan: &mut DataPlan,
 ) {
     let locator = DataLocator::new(input, key, data_use, plan);
+    let is_split =
+        data_use.is_new && data_use.kind == DataKind::HostPath && locator.check_split(plan);
     if data_use.is_new && !data_use.pinned.is_empty() {
         locator.choose_owner(plan);
         if data_use.kind != DataKind::HostPath && input.pending_takeover().is_none() {
             locator.check_inherited(plan);
         }
-        locator.check_outdated(plan);
+        if !is_split {
+            locator.check_outdated(plan);
+        }
     }
     if data_use.kind == DataKind::HostPath {
         locator.replace_lost_directory(plan);
@@ -309,6 +313,23 @@ impl<'a> DataLocator<'a> {
                 choices(node)
             ));
         }
+    }
+
+    /// Asks before a service mounts a host path whose current files another app has in raptor's
+    /// storage. Returns whether that is so.
+    fn check_split(&self, plan: &mut DataPlan) -> bool {
+        let Self { input, key, .. } = *self;
+        let all = input.apps.iter().map(|(app, record)| (app, record.as_ref()));
+        let others = all.filter(|(app, _)| **app != input.spec.name);
+        let Some((app, directory)) = stored_by_other_app(input.record, key.as_str(), others) else {
+            return false;
+        };
+
+        plan.warnings.push(format!(
+            "{app} uses a copy of {directory} in raptor's storage, which only its own services can mount"
+        ));
+        plan.missing_data.push(format!("use {key} without the current files of {app}"));
+        true
     }
 
     /// Rejects a deploy that would use the old volume of a former owner, whose data has since been

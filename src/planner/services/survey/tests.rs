@@ -9,6 +9,7 @@ use raptor_model::volume_history::{AppVolumeHistories, DataOrigin, Generation};
 
 use super::*;
 use crate::services::desired::service_targets;
+use crate::services::host_directories::assess_shared_paths;
 
 const DATA: FoundContents = FoundContents::Data;
 
@@ -553,6 +554,43 @@ fn removed_after_recovery() -> AppRecord {
         history.generations.insert(generation.id(), generation);
     }
     AppRecord::default().with_volume_histories(data)
+}
+
+#[test]
+fn path_that_another_app_has_taken_into_storage_is_mounted_only_with_consent_and_is_reported() {
+    let mut album = Case::new(&["/srv/pics:/pics"]).has(1, "/srv/pics", DATA);
+    album.accept();
+    album.record.intent.desired = album.spec.revision().as_str().into();
+    let generation = Generation {
+        epoch: 1,
+        owner: node(2),
+        previous_owner: Some(node(1)),
+        origin: DataOrigin::Unrelated,
+        app_removed_at: None,
+        stored_in: Some("/srv/pics".to_owned()),
+    };
+    let mut data = AppVolumeHistories::default();
+    let history = data.histories.entry("/srv/pics".into()).or_default();
+    history.generations.insert(generation.id(), generation);
+    let album = album.record.with_volume_histories(data);
+
+    for (mount, is_split) in [
+        ("/srv/pics:/p", true),
+        ("/srv/pics:/p:ro", true),
+        ("/srv/pics/2026:/p", true),
+        ("/srv:/p:ro", true),
+        ("/srv/pics2:/p", false),
+        ("/:/host:ro", false),
+    ] {
+        let mut case = Case::new(&[mount]);
+        case.apps.insert("album".into(), album.clone().into());
+        assert_eq!(!case.plan().missing_data.is_empty(), is_split, "{mount}");
+
+        case.accept();
+        let all = case.apps.iter().map(|(app, record)| (app, record.as_ref()));
+        let warnings = assess_shared_paths(&"shop".into(), &case.record, &all);
+        assert_eq!(warnings.len(), usize::from(is_split), "{mount}");
+    }
 }
 
 #[test]

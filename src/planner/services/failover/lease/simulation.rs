@@ -259,8 +259,8 @@ impl World {
         }
     }
 
-    fn receive(&mut self, envelope: Envelope) {
-        let Envelope { from, to, agent, message, .. } = envelope;
+    fn receive(&mut self, envelope: &Envelope) {
+        let Envelope { from, to, agent, message, .. } = *envelope;
         match message {
             Message::Request(lease, action, asked_at) => {
                 let state =
@@ -373,7 +373,7 @@ impl World {
         for envelope in std::mem::take(&mut self.messages) {
             let has_arrived = envelope.arrives_at <= self.second;
             if has_arrived && (envelope.to == BUCKET || self.works(envelope.to)) {
-                self.receive(envelope);
+                self.receive(&envelope);
             } else if !has_arrived || self.is_on(envelope.to) {
                 self.messages.push(envelope);
             }

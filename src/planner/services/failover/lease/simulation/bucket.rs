@@ -46,7 +46,7 @@ impl World {
             30 => self.bucket.as_mut().unwrap().object = None,
             // A site loses its uplink.
             31..35 => {
-                self.cuts.extend((1..=BUCKET).flat_map(|other| [(OWNER, other), (other, OWNER)]))
+                self.cuts.extend((1..=BUCKET).flat_map(|other| [(OWNER, other), (other, OWNER)]));
             }
             _ => {}
         }
